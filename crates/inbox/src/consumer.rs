@@ -6,15 +6,20 @@
 //! database so that they survive a restart. A message that cannot be handled is *parked*: published to a
 //! queue for an operator to inspect.
 //!
-//! A message is acknowledged only after its transaction has committed or its parked copy is confirmed.
+//! With [`Consumer::retry_for`], a failed message is *deferred* instead: it is stored in the database and retried from
+//! there, and later messages of its aggregate stay behind it.
+//!
+//! A message is acknowledged only after its transaction has committed, its parked copy is confirmed, or it is stored.
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
 mod attempt;
 mod batch;
+mod claim;
 mod compat;
 mod connect;
 mod counters;
+mod deferred;
 mod event;
 mod handle;
 mod liveness;
@@ -23,6 +28,7 @@ mod parking;
 mod retry;
 mod scheduler;
 mod session;
+mod status;
 mod transaction;
 mod worker;
 
@@ -30,7 +36,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::select;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, watch};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 pub use compat::*;
@@ -41,8 +48,10 @@ pub use handle::{Gap, GapAnswer, Handle, HandleError};
 pub use outcome::Outcome;
 pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
+pub use status::{Health, NotReady, Status};
 
 use crate::inbox::Inbox;
+use deferred::Dispatcher;
 use liveness::Liveness;
 use outcome::Listener;
 use scheduler::Batches;
@@ -68,7 +77,8 @@ pub struct Settings {
     pub parking_key: String,
     /// The maximum number of unacknowledged messages, including those waiting for a retry. Default: 64.
     pub prefetch: u16,
-    /// The number of messages handled concurrently, each on its own database connection. Default: 8.
+    /// The number of messages handled concurrently, each on its own database connection. With
+    /// [`Consumer::retry_for`], as many deferred messages can be retried beside them. Default: 8.
     pub workers: usize,
     /// The number of failed attempts after which a message is parked. Default: 8.
     pub attempts: u32,
@@ -77,9 +87,7 @@ pub struct Settings {
     /// Whether to handle a message only after all lower `aggregate_seq` numbers of its aggregate. Messages
     /// without an aggregate or a number are not checked. Default: false.
     ///
-    /// A parked message leaves a gap for its successors. The exception is the first message seen of an
-    /// aggregate: unless [`Inbox::start_at_one`] is set, the next one becomes the baseline, and the parked
-    /// one is stale when resent.
+    /// A parked message leaves a gap for its successors, even if it is the first message seen of its aggregate.
     pub check_sequence: bool,
     /// How long a message waits for missing predecessors before [`Handle::gap`] is called. Default: 30 s.
     pub early_wait: Duration,
@@ -135,21 +143,50 @@ impl Settings {
 struct Shared<C, H> {
     settings: Settings,
     batches: Batches,
+    retry_for: Option<Duration>,
     listener: Option<Listener>,
     inbox: Inbox,
     connect: C,
     handler: H,
     metrics: Arc<ConsumerMetrics>,
+    health: Health,
+    /// Whether the application has asked the consumer to stop.
+    stopping: watch::Sender<bool>,
     liveness: Liveness,
     /// Every attempt holds this lock, exclusively if its message must run alone.
-    turn: RwLock<()>,
+    turn: Arc<RwLock<()>>,
     /// Until when batches run one at a time, because one of them had a conflict.
     turns_until: Mutex<Instant>,
+}
+
+impl<C, H> Shared<C, H> {
+    fn request_stop(&self) {
+        self.health.set_stopped();
+        self.stopping.send_replace(true);
+    }
+
+    fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Completes when the application has asked the consumer to stop.
+    async fn stop_requested(&self) {
+        // This cannot fail, because the sender is part of `self`.
+        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+
+    /// Completes `grace` after the request to stop, or after this call if that is later.
+    async fn stopped_for(&self, grace: Duration) {
+        self.stop_requested().await;
+        sleep(grace).await;
+    }
 }
 
 /// A queue consumer. Call [`run`](Self::run) to start it.
 ///
 /// ```
+/// use std::time::Duration;
+///
 /// use postrider_inbox::Inbox;
 /// use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Urls};
 /// use tokio_postgres::Transaction;
@@ -168,8 +205,10 @@ struct Shared<C, H> {
 ///
 /// /// Consumes until `stop` completes, for example on `tokio::signal::ctrl_c()`.
 /// async fn consume(urls: Urls, stop: impl Future<Output = ()>) {
-///     let consumer = Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Report);
-///     consumer.run(stop).await;
+///     Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Report)
+///         .retry_for(Duration::from_secs(3 * 24 * 3600))
+///         .run(stop)
+///         .await;
 /// }
 /// # #[tokio::main]
 /// # async fn main() -> anyhow::Result<()> {
@@ -207,13 +246,16 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         Self(Arc::new(Shared {
             settings,
             batches: Batches { size: 1, wait: Duration::ZERO },
+            retry_for: None,
             listener: None,
             inbox,
             connect,
             handler,
+            health: Health::new(Arc::clone(&metrics)),
+            stopping: watch::Sender::new(false),
             metrics,
             liveness: Liveness::new(),
-            turn: RwLock::default(),
+            turn: Arc::default(),
             turns_until: Mutex::new(Instant::now()),
         }))
     }
@@ -229,8 +271,23 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         self
     }
 
-    /// Calls `listener` when a message has been handled, skipped or parked, and after each failure that will be
-    /// retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
+    /// Keeps each aggregate in order while its handler fails, and retries a failed message for `duration`.
+    ///
+    /// A message that fails or is early is stored in the database and then acknowledged. Later messages of its
+    /// aggregate are stored behind it, and other aggregates continue. The pauses between its attempts grow from about
+    /// a second to a few minutes. After `duration`, a poison error or repeated crashes, it is stopped until an operator
+    /// retries or discards it. With a zero duration, the first failure stops it.
+    ///
+    /// Nothing is parked, so [`Settings::attempts`], [`Settings::early_wait`] and [`Handle::gap`] are not used. All
+    /// processes of a consumer need this option, because one without it would overtake the stored messages.
+    #[must_use]
+    pub fn retry_for(mut self, duration: Duration) -> Self {
+        self.unshared().retry_for = Some(duration.min(LONGEST));
+        self
+    }
+
+    /// Calls `listener` when a message has been handled, skipped, parked or deferred, and after each failure that will
+    /// be retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
     /// Several workers can call it at once, and it must not block.
     #[must_use]
     pub fn on_outcome(
@@ -250,6 +307,11 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         Arc::clone(&self.0.metrics)
     }
 
+    /// Returns a view of the consumer's status, for the application's readiness probe.
+    pub fn health(&self) -> Health {
+        self.0.health.clone()
+    }
+
     /// Consumes until `stop` completes, reconnecting after any outage. It then waits up to
     /// [`Settings::drain_limit`] for running handlers and acknowledges their messages. The broker redelivers
     /// the rest.
@@ -257,6 +319,20 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Dropping the future loses nothing, but lapin then cancels the consumer, and a quorum queue may requeue
     /// its unacknowledged messages at the tail.
     pub async fn run(self, stop: impl Future<Output = ()>) {
+        let _stop_on_drop = StopOnDrop(&self.0);
+        let mut retries = JoinSet::new();
+        if self.0.retry_for.is_some() {
+            retries.spawn(Dispatcher::new(Arc::clone(&self.0)).run());
+        }
+        let stop = async {
+            stop.await;
+            self.0.request_stop();
+        };
+        tokio::join!(self.consume(stop), retries.join_all());
+    }
+
+    /// Runs one session after another.
+    async fn consume(&self, stop: impl Future<Output = ()>) {
         tokio::pin!(stop);
         let mut last_logged = String::new();
         let mut outages = 0;
@@ -291,7 +367,9 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                 },
                 Err(outage) => outage,
             };
+            self.0.health.set_deliveries(Some(&outage));
             self.0.cancel_notes().await;
+            let outage = outage.detail;
             if last_logged != outage {
                 tracing::warn!(queue = self.0.settings.queue, "consumer interrupted, reconnecting: {outage}");
                 last_logged = outage;
@@ -303,5 +381,14 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                 () = sleep(Retry::default().delay(outages)) => {}
             }
         }
+    }
+}
+
+/// Changes the status to stopped if the future of [`Consumer::run`] is dropped.
+struct StopOnDrop<'a, C, H>(&'a Shared<C, H>);
+
+impl<C, H> Drop for StopOnDrop<'_, C, H> {
+    fn drop(&mut self) {
+        self.0.request_stop();
     }
 }

@@ -1,5 +1,6 @@
 //! Claims a message inside the consumer's transaction, so that the claim and the work commit atomically.
 
+use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use sha2::{Digest as _, Sha256};
@@ -10,6 +11,9 @@ use crate::error::Error;
 
 /// Parameters: consumer, message id, source, aggregate, sequence number, `start_at_one`, content hash.
 pub(crate) const CLAIM: &str = "select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)";
+
+/// Parameters: consumer, message id, aggregate, sequence number, source.
+pub(crate) const SET_BASELINE: &str = "select postrider.inbox_set_baseline($1, $2, $3, $4, $5)";
 
 /// The values and types of a statement's parameters.
 pub(crate) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
@@ -113,6 +117,22 @@ pub(crate) fn storable_texts(error: &str) -> [String; 2] {
     [error, ascii]
 }
 
+/// Whether a failure can be recorded although setting the baseline has failed with this SQLSTATE.
+pub(crate) fn can_skip_baseline(sqlstate: &str) -> bool {
+    static WARNING: Once = Once::new();
+    let is_missing = sqlstate == "42883";
+    if is_missing {
+        WARNING.call_once(|| {
+            tracing::warn!(
+                "a failed message can become stale if it is the first of its aggregate, because the inbox is too \
+                 old: run `postrider init --inbox`"
+            );
+        });
+    }
+    // An id or an aggregate that the database cannot represent can never be claimed, so it needs no baseline.
+    is_missing || matches!(sqlstate, "22021" | "22P05")
+}
+
 /// A message's failure history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failed {
@@ -166,44 +186,45 @@ impl Inbox {
         Verdict::parse(verdict.try_get(0)?)
     }
 
-    /// Prepares claims. Each is made only when it is fetched from the cursor `postrider_claims`.
-    #[cfg(feature = "consumer")]
-    pub(crate) async fn declare_claims(
-        &self,
-        transaction: &Transaction<'_>,
-        messages: &[Message<'_>],
-    ) -> Result<(), Error> {
-        let call = "declare postrider_claims no scroll cursor for
-            select postrider.inbox_claim($1, id, source, null, aggregate, seq, $2, hash)
-            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)";
-        let (ids, sources): (Vec<_>, Vec<_>) = messages.iter().map(|it| (it.id, it.source)).unzip();
-        let (aggregates, seqs): (Vec<_>, Vec<_>) = messages.iter().map(|it| it.sequence.unzip()).unzip();
-        let hashes: Vec<_> = messages.iter().map(Message::hash).collect();
-        let parameters: &Parameters<'_> = &[
-            (&self.consumer, Type::TEXT),
-            (&self.start_at_one, Type::BOOL),
-            (&ids, Type::TEXT_ARRAY),
-            (&sources, Type::TEXT_ARRAY),
-            (&aggregates, Type::TEXT_ARRAY),
-            (&seqs, Type::INT8_ARRAY),
-            (&hashes, Type::BYTEA_ARRAY),
-        ];
-        transaction.query_typed(call, parameters).await?;
-        Ok(())
-    }
-
     /// Records a failed attempt after its transaction was rolled back. Returns `None` if the message is in
     /// fact completed, for example because only the reply to the commit was lost.
+    ///
+    /// Call it outside any transaction, with the same `message` as for the claim. If that has a sequence number and is
+    /// the first of its aggregate, later messages then wait for it instead of making it stale.
     pub async fn record_failure(
         &self,
         client: &Client,
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
+        self.set_baseline(client, message).await?;
         let [error, ascii] = storable_texts(error);
         match self.record(client, message, &error).await {
             Err(Error::Argument(_)) if error != ascii => self.record(client, message, &ascii).await,
             recorded => recorded,
+        }
+    }
+
+    /// Returns the aggregate and the number for which a failure must set the baseline.
+    pub(crate) fn baseline<'a>(&self, message: Message<'a>) -> Option<(&'a str, i64)> {
+        message.sequence.filter(|_| !self.start_at_one)
+    }
+
+    /// Restores the baseline of a new aggregate, which was rolled back with the message's claim.
+    pub(crate) async fn set_baseline(&self, client: &Client, message: Message<'_>) -> Result<(), Error> {
+        let Some((aggregate, seq)) = self.baseline(message) else { return Ok(()) };
+        let parameters: &Parameters<'_> = &[
+            (&self.consumer, Type::TEXT),
+            (&message.id, Type::TEXT),
+            (&aggregate, Type::TEXT),
+            (&seq, Type::INT8),
+            (&message.source, Type::TEXT),
+        ];
+        match client.query_typed_one(SET_BASELINE, parameters).await {
+            Err(error) if !error.code().is_some_and(|code| can_skip_baseline(code.code())) => {
+                Err(error.into())
+            }
+            _ => Ok(()),
         }
     }
 

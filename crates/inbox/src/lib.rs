@@ -54,7 +54,8 @@
 //!
 //! # Features
 //!
-//! - `consumer` (default): the [`consumer`] module, a complete consumer loop with retries and parking.
+//! - `consumer` (default): the [`consumer`] module, a complete consumer loop that retries, defers or parks the
+//!   messages that fail.
 //! - `sqlx`: claims inside an sqlx transaction.
 
 #[cfg(feature = "consumer")]

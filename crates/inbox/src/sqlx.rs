@@ -42,7 +42,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 use crate::error::Error;
-use crate::inbox::{CLAIM, Failed, Inbox, Message, Verdict, storable_texts};
+use crate::inbox::{CLAIM, Failed, Inbox, Message, SET_BASELINE, Verdict, can_skip_baseline, storable_texts};
 
 impl Inbox {
     /// Like [`Inbox::claim`], in an sqlx transaction. The first call on a connection takes an extra round
@@ -73,10 +73,35 @@ impl Inbox {
         message: Message<'_>,
         error: &str,
     ) -> Result<Option<Failed>, Error> {
+        self.set_baseline_sqlx(connection, message).await?;
         let [error, ascii] = storable_texts(error);
         match self.record_sqlx(connection, message, &error).await {
             Err(Error::Argument(_)) if error != ascii => self.record_sqlx(connection, message, &ascii).await,
             recorded => recorded,
+        }
+    }
+
+    async fn set_baseline_sqlx(
+        &self,
+        connection: &mut PgConnection,
+        message: Message<'_>,
+    ) -> Result<(), Error> {
+        let Some((aggregate, seq)) = self.baseline(message) else { return Ok(()) };
+        let set = sqlx::query(SET_BASELINE)
+            .bind(self.consumer())
+            .bind(message.id)
+            .bind(aggregate)
+            .bind(seq)
+            .bind(message.source)
+            .execute(connection);
+        match set.await {
+            Ok(_) => Ok(()),
+            Err(sqlx::Error::Database(error))
+                if error.code().is_some_and(|code| can_skip_baseline(&code)) =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
         }
     }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
+use super::claim::{Claimed, declare_claims};
 use super::connect::{BoxError, Connect, Database, describe};
+use super::deferred::Deferral;
 use super::handle::{Handle, HandleError};
 use super::outcome::Outcome;
 use super::scheduler::Delivery;
@@ -62,7 +64,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         outcomes: &mut Vec<Outcome>,
     ) -> Result<(), BoxError> {
         let shared = &self.shared;
-        let mut database = self.take_database(idle).await?;
+        let mut database = shared.take_database(idle).await?;
         let started = Instant::now();
         let failure = shared.in_turn(false, self.attempt_batch(batch, &mut database, outcomes)).await?;
         let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
@@ -78,8 +80,10 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 _ => {}
             }
             batch[index].duration = share;
+            let aggregate = batch[index].event.aggregate();
+            let is_first = batch[..index].iter().all(|earlier| earlier.event.aggregate() != aggregate);
             // If this finds the message completed by another process, so does its next claim.
-            self.record_result(&mut batch[index], &mut database, result).await?;
+            self.record_result(&mut batch[index], &mut database, result, is_first).await?;
             outcomes.clear();
         }
         for (delivery, outcome) in batch.iter().zip(outcomes) {
@@ -101,13 +105,10 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         let started = Instant::now();
         let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
         let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.event)).collect();
-        let aggregates: Vec<_> = events.iter().map(|event| shared.sequenced_aggregate(event)).collect();
-        let messages: Vec<_> = std::iter::zip(&events, &aggregates)
-            .map(|(event, name)| event.message(name.as_deref().zip(event.aggregate_seq)))
-            .collect();
-        let (transaction, mut verdict) =
-            timeout(limit, database.begin_claim(&shared.inbox, messages[0], take_turn)).await??;
-        if let Err(error) = timeout(limit, shared.inbox.declare_claims(&transaction, &messages[1..])).await? {
+        let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
+        let (transaction, mut claimed) =
+            timeout(limit, database.begin_claim(&shared.inbox, &claims[0], take_turn)).await??;
+        if let Err(error) = timeout(limit, declare_claims(&shared.inbox, &transaction, &claims[1..])).await? {
             // Any of the messages may have an id that the database cannot store.
             for delivery in batch {
                 delivery.batchable = false;
@@ -124,7 +125,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             }
             if index > 0 {
                 delivery.batchable = false;
-                verdict = match timeout(limit, claim_next(&transaction)).await? {
+                claimed = match timeout(limit, claim_next(&transaction)).await? {
                     Ok(next) => next,
                     Err(error) if is_guard_error(&error) => {
                         let state = timeout(limit, roll_back(transaction)).await?;
@@ -133,6 +134,10 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                     Err(error) => return Err(error.into()),
                 };
             }
+            let Claimed::Verdict(verdict) = claimed else {
+                delivery.deferral = Some(Deferral::default());
+                break;
+            };
             outcomes.push(match verdict {
                 Verdict::Process => Outcome::Process,
                 Verdict::Duplicate => Outcome::Duplicate,

@@ -14,6 +14,8 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSess
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use crate::error::Error;
+
 /// A boxed, thread-safe error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -27,6 +29,9 @@ pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
             text = format!("{text}: {cause_text}");
         }
         next = cause.source();
+    }
+    if matches!(error.downcast_ref(), Some(Error::NotInstalled(_))) {
+        text.push_str("; run `postrider init --inbox`, and grant postrider_consumer to the consumer's role");
     }
     text
 }
@@ -96,6 +101,11 @@ impl Connect for Urls {
             let connecting = postrider_amqp::connect(&url, properties.clone(), OwnedTLSConfig::default());
             match tokio::time::timeout(BROKER_TIMEOUT, connecting).await {
                 Ok(Ok(connection)) => return Ok(connection),
+                // The error for some malformed URLs quotes them, with their password.
+                Ok(Err(error)) if describe(&error).contains(&url) => {
+                    last_error =
+                        "the broker's URL must have the form amqp://user:password@host:port/vhost".into();
+                }
                 Ok(Err(error)) => last_error = error.into(),
                 Err(late) => last_error = late.into(),
             }

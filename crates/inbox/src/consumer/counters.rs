@@ -1,6 +1,6 @@
 //! The consumer's counters. Applications can read them directly or through the `metrics` crate.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Label};
@@ -16,7 +16,10 @@ pub struct ConsumerMetrics {
     pub(super) retries: ReadableCounter,
     pub(super) parked: ReadableCounter,
     pub(super) unique_violations: ReadableCounter,
-    in_progress: AtomicU64,
+    pub(super) deferred: ReadableCounter,
+    pub(super) stopped: ReadableCounter,
+    deliveries_in_progress: AtomicU32,
+    retries_in_progress: AtomicU32,
     in_progress_metric: Gauge,
     connected: Gauge,
     handler_us: AtomicU64,
@@ -101,7 +104,10 @@ impl ConsumerMetrics {
                 "postrider_inbox_unique_violations_total",
                 "Handler failures on a unique constraint, often a duplicate under another id.",
             ),
-            in_progress: AtomicU64::new(0),
+            deferred: counter("postrider_inbox_deferred_total", "Messages stored as deferred."),
+            stopped: counter("postrider_inbox_stopped_total", "Times that a deferred message was stopped."),
+            deliveries_in_progress: AtomicU32::new(0),
+            retries_in_progress: AtomicU32::new(0),
             in_progress_metric: gauge(in_progress),
             connected: gauge(connected),
             handler_us: AtomicU64::new(0),
@@ -120,7 +126,8 @@ impl ConsumerMetrics {
             retries: self.retries.get(),
             parked: self.parked.get(),
             unique_violations: self.unique_violations.get(),
-            in_progress: self.in_progress.load(Relaxed),
+            in_progress: u64::from(self.deliveries_in_progress.load(Relaxed))
+                + u64::from(self.retries_in_progress.load(Relaxed)),
             handler: Duration::from_micros(self.handler_us.load(Relaxed)),
         }
     }
@@ -130,14 +137,31 @@ impl ConsumerMetrics {
         self.handler_seconds.record(time);
     }
 
-    pub(super) fn set_in_progress(&self, messages: usize) {
-        self.in_progress.store(messages as u64, Relaxed);
-        #[expect(clippy::cast_precision_loss, reason = "the number of workers is small")]
-        self.in_progress_metric.set(messages as f64);
+    /// Sets the number of deliveries in progress. The gauge also includes the retries of deferred messages.
+    pub(super) fn set_in_progress(&self, deliveries: usize) {
+        let deliveries = u32::try_from(deliveries).unwrap_or(u32::MAX);
+        let previous = self.deliveries_in_progress.swap(deliveries, Relaxed);
+        self.in_progress_metric.increment(f64::from(deliveries) - f64::from(previous));
+    }
+
+    /// Counts the retry of a deferred message as in progress, until the result is dropped.
+    pub(super) fn start_retry(&self) -> RetryInProgress<'_> {
+        self.retries_in_progress.fetch_add(1, Relaxed);
+        self.in_progress_metric.increment(1);
+        RetryInProgress(self)
     }
 
     pub(super) fn connected(&self, connected: bool) {
         self.connected.set(u32::from(connected));
+    }
+}
+
+pub(super) struct RetryInProgress<'a>(&'a ConsumerMetrics);
+
+impl Drop for RetryInProgress<'_> {
+    fn drop(&mut self) {
+        self.0.retries_in_progress.fetch_sub(1, Relaxed);
+        self.0.in_progress_metric.decrement(1);
     }
 }
 

@@ -5,12 +5,10 @@ use lapin::message::Delivery;
 use lapin::types::AMQPValue;
 use postrider_amqp::NOT_UTF8;
 
-use crate::inbox::Message;
-
 /// A delivered message, with Postrider's standard fields extracted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Event {
-    /// The event's id. A message without one cannot be deduplicated and is parked.
+    /// The event's id. A message without one cannot be deduplicated and is parked or stopped.
     pub message_id: String,
     /// The event's type; empty if the message has none.
     pub event_type: String,
@@ -20,7 +18,8 @@ pub struct Event {
     pub aggregate_id: Option<String>,
     /// The event's number in its aggregate, from 1.
     pub aggregate_seq: Option<i64>,
-    /// The exchange to which the message was published.
+    /// The exchange to which the message was published. For a message from `postrider parked retry` or
+    /// `postrider replay --queue`, this and the routing key are the original ones.
     pub exchange: String,
     /// The routing key with which it was published.
     pub routing_key: String,
@@ -34,7 +33,17 @@ pub struct Event {
 
 impl Event {
     pub(super) fn of(delivery: Delivery) -> Self {
-        let properties = delivery.properties;
+        let (exchange, routing_key) = (delivery.exchange.as_str(), delivery.routing_key.as_str());
+        Self::new(exchange, routing_key, delivery.redelivered, delivery.properties, delivery.data)
+    }
+
+    pub(super) fn new(
+        exchange: &str,
+        routing_key: &str,
+        redelivered: bool,
+        properties: BasicProperties,
+        body: Vec<u8>,
+    ) -> Self {
         let headers = properties.headers().as_ref();
         let header = |name| headers?.inner().get(name);
         let number = |name| header(name).and_then(integer);
@@ -44,16 +53,21 @@ impl Event {
             // Other publishers may send a numeric id.
             other => integer(other).map(|number| number.to_string()),
         };
+        // `parked retry` and `replay --queue` publish through the default exchange, and name the original route.
+        let original =
+            exchange.is_empty().then(|| text("postrider_exchange").zip(text("postrider_routing_key")));
+        let (exchange, routing_key) =
+            original.flatten().unwrap_or_else(|| (exchange.to_owned(), routing_key.to_owned()));
         Self {
             message_id: properties.message_id().as_ref().map(ToString::to_string).unwrap_or_default(),
             event_type: properties.kind().as_ref().map(ToString::to_string).unwrap_or_default(),
             aggregate_type: text("aggregate_type"),
             aggregate_id: text("aggregate_id"),
             aggregate_seq: number("aggregate_seq"),
-            exchange: delivery.exchange.to_string(),
-            routing_key: delivery.routing_key.to_string(),
-            redelivered: delivery.redelivered,
-            body: delivery.data,
+            exchange,
+            routing_key,
+            redelivered,
+            body,
             properties,
         }
     }
@@ -89,21 +103,19 @@ impl Event {
         }
     }
 
+    /// The id, unless it is missing or was altered on receipt because it is not valid UTF-8.
+    pub(super) fn usable_id(&self) -> Option<&str> {
+        let is_altered =
+            self.not_utf8().is_some_and(|which| which.split(", ").any(|it| it.starts_with("message_id ")));
+        (!self.message_id.is_empty() && !is_altered).then_some(&self.message_id)
+    }
+
     /// Whether the broker delivered this message before and the inbox would consider it the same as `other`.
     pub(super) fn is_redelivery_of(&self, other: &Self) -> bool {
         self.redelivered
             && !self.message_id.is_empty()
             && self.message_id == other.message_id
             && self.body == other.body
-    }
-
-    /// Returns the identity under which the message is claimed.
-    pub(super) fn message<'a>(&'a self, sequence: Option<(&'a str, i64)>) -> Message<'a> {
-        let message = Message::new(&self.message_id).content(&self.body);
-        match sequence {
-            Some((aggregate, seq)) => message.sequence(aggregate, seq),
-            None => message,
-        }
     }
 }
 
@@ -164,6 +176,19 @@ mod tests {
         let kind = ("aggregate_type", AMQPValue::LongString("order".into()));
         let event = event(&[kind, ("aggregate_id", AMQPValue::ShortShortInt(7))]);
         assert_eq!(event.aggregate().as_deref(), Some("order/7"));
+    }
+
+    #[test]
+    fn a_resent_message_shows_its_original_route() {
+        let text = |text: &str| AMQPValue::LongString(text.into());
+        let headers = [("postrider_exchange", text("shop")), ("postrider_routing_key", text("order.placed"))];
+        let route = |exchange: &str, headers: &[(&str, AMQPValue)]| {
+            let event = Event::new(exchange, "q", false, event(headers).properties, Vec::new());
+            format!("{} {}", event.exchange, event.routing_key)
+        };
+        assert_eq!(route("", &headers), "shop order.placed");
+        assert_eq!(route("", &headers[1..]), " q");
+        assert_eq!(route("other", &headers), "other q");
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! The handler trait that applications implement, and its errors.
 
+use lapin::types::ShortString;
 use tokio_postgres::Transaction;
 use tracing::Span;
+use tracing::field::Empty;
 
 use super::connect::BoxError;
 use super::event::Event;
@@ -10,9 +12,8 @@ use super::event::Event;
 pub trait Handle: Send + Sync + 'static {
     /// Handles one message in `transaction`, which is committed on `Ok` and rolled back otherwise.
     ///
-    /// The handler must not commit or roll back itself, or the message is parked at once. A statement
-    /// that fails outside a savepoint fails the attempt,
-    /// whatever the handler returns. Effects outside the transaction may be repeated. The connection
+    /// The handler must not commit or roll back itself, or the message is treated as poison. A statement
+    /// that fails outside a savepoint fails the attempt, whatever the handler returns. Effects outside the transaction may be repeated. The connection
     /// is reused, so session state (`set` without `local`, temporary tables, session advisory locks) carries
     /// over to later messages.
     ///
@@ -25,16 +26,38 @@ pub trait Handle: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), HandleError>> + Send;
 
     /// Creates the span in which [`handle`](Self::handle) runs. The default has the fields `message_id` and
-    /// `traceparent`.
+    /// `traceparent`, and those of OpenTelemetry's conventions for messaging.
+    ///
+    /// The consumer records these fields if the span declares them: `otel.name`, `messaging.destination.name`,
+    /// `messaging.consumer.group.name`, and after a failure `error.type` and `otel.status_code`.
     ///
     /// To continue the sender's trace with `tracing-opentelemetry`, create a span, extract a context from
     /// [`Event::traceparent`] with `TraceContextPropagator`, and pass that to the span's `set_parent`.
     fn span(&self, event: &Event) -> Span {
-        tracing::info_span!("process", message_id = event.message_id, traceparent = event.traceparent())
+        tracing::info_span!(
+            "process",
+            message_id = event.message_id,
+            traceparent = event.traceparent(),
+            otel.name = Empty,
+            otel.kind = "consumer",
+            otel.status_code = Empty,
+            messaging.system = "rabbitmq",
+            "messaging.operation.type" = "process",
+            messaging.operation.name = "process",
+            messaging.destination.name = Empty,
+            messaging.consumer.group.name = Empty,
+            messaging.message.id = event.message_id,
+            messaging.message.conversation_id =
+                event.properties.correlation_id().as_ref().map(ShortString::as_str),
+            messaging.message.body.size = i64::try_from(event.body.len()).ok(),
+            messaging.rabbitmq.destination.routing_key = event.routing_key,
+            "error.type" = Empty,
+        )
     }
 
     /// Decides what to do when earlier messages of an aggregate have not arrived in time. The default is
-    /// [`GapAnswer::Park`].
+    /// [`GapAnswer::Park`]. It is not called with [`retry_for`](super::Consumer::retry_for), which defers early
+    /// messages.
     fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
         let _ = gap;
         std::future::ready(GapAnswer::Park)
@@ -62,10 +85,12 @@ pub enum GapAnswer {
 /// Why a handler failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HandleError {
-    /// A temporary failure. The message gets up to [`Settings::attempts`](super::Settings) attempts.
+    /// A temporary failure. The message gets up to [`Settings::attempts`](super::Settings) attempts, or is
+    /// retried for [`retry_for`](super::Consumer::retry_for).
     #[error("{0}")]
     Transient(#[source] BoxError),
-    /// A permanent failure. The message is parked immediately.
+    /// A permanent failure. The message is parked immediately, or stopped with
+    /// [`retry_for`](super::Consumer::retry_for).
     #[error("{0}")]
     Poison(#[source] BoxError),
 }

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Row;
-use tokio_postgres::types::Type;
+use tokio_postgres::types::{ToSql, Type};
 
+use super::claim::Claim;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::parking::{Parking, Reason};
 use super::{REQUEST_TIMEOUT, Shared};
@@ -22,8 +23,8 @@ const SLOW: Duration = Duration::from_secs(1);
 /// `postrider.inbox_heartbeat` allows 20 seconds.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long the end of a session may be delayed in order to remove notes.
-const CANCEL_LIMIT: Duration = Duration::from_secs(5);
+/// How long a shutdown or the end of a session may be delayed in order to record that a handler has not crashed.
+pub(super) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Liveness {
     /// The number that identifies this consumer's transactions.
@@ -33,11 +34,12 @@ pub(super) struct Liveness {
     warned: AtomicBool,
 }
 
-/// The verdict of `postrider.inbox_start_attempt`.
+/// The verdict of `postrider.inbox_start_attempt` or `postrider.inbox_start_in_order`.
 pub(super) enum Start {
     Now,
     Alone,
     Exhausted(Parking),
+    Defer,
 }
 
 impl Liveness {
@@ -55,20 +57,27 @@ impl<C: Connect, H> Shared<C, H> {
     pub(super) async fn note_start(
         &self,
         database: &mut Database,
-        id: &str,
+        claim: &Claim<'_>,
         alone: bool,
     ) -> Result<Start, Error> {
+        let id = claim.id;
         if self.liveness.noted().contains(id) {
             return Ok(Start::Now);
         }
+        self.set_baseline(database, claim).await?;
         let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
-        let call = "select * from postrider.inbox_start_attempt($1, $2, $3, $4)";
+        let (call, third): (_, (&(dyn ToSql + Sync), _)) = if claim.in_order {
+            ("select * from postrider.inbox_start_in_order($1, $2, $3, $4)", (&claim.aggregate, Type::TEXT))
+        } else {
+            ("select * from postrider.inbox_start_attempt($1, $2, $3, $4)", (&limit, Type::INT4))
+        };
         let consumer = self.inbox.consumer();
         let parameters: &Parameters<'_> =
-            &[(&consumer, Type::TEXT), (&id, Type::TEXT), (&limit, Type::INT4), (&alone, Type::BOOL)];
+            &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
         let Some(row) = self.call(database, call, parameters).await? else { return Ok(Start::Now) };
         Ok(match row.try_get("verdict")? {
             "alone" => Start::Alone,
+            "defer" => Start::Defer,
             "exhausted" => Start::Exhausted(Parking {
                 reason: Reason::Exhausted,
                 error: row.try_get("last_error")?,
@@ -123,7 +132,7 @@ impl<C: Connect, H> Shared<C, H> {
         }
     }
 
-    async fn heartbeat(&self, idle: &mut Option<Database>) -> Result<(), BoxError> {
+    pub(super) async fn heartbeat(&self, idle: &mut Option<Database>) -> Result<(), BoxError> {
         let mut database = match idle.take() {
             Some(database) => database,
             None => self.database().await?,
@@ -144,9 +153,8 @@ impl<C: Connect, H> Shared<C, H> {
         call: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Option<Row>, Error> {
-        let transaction = database.begin().await?;
-        match transaction.query_typed_one(call, parameters).await {
-            Ok(row) => Ok(transaction.commit().await.map(|()| Some(row))?),
+        match database.call(call, parameters).await {
+            Ok(row) => Ok(Some(row)),
             Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_FUNCTION) => {
                 if !self.liveness.warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!("crashes and freezes are not detected: run `postrider init --inbox`");

@@ -17,7 +17,7 @@ pub enum Outcome {
     Duplicate,
     /// The aggregate was already past the message's sequence number.
     Stale,
-    /// The handler failed and will be called again.
+    /// The handler failed and will be called again. With `retry_for`, an early message also has this outcome.
     Retry,
     /// The message was parked because no attempt can succeed.
     Poison,
@@ -29,6 +29,10 @@ pub enum Outcome {
     Early,
     /// The message was parked because a property is not UTF-8.
     BadProperty,
+    /// With `retry_for`: the message was stored without having failed, or waits behind another of its aggregate.
+    Deferred,
+    /// With `retry_for`: the message is stored and waits for an operator.
+    Stopped,
 }
 
 impl Outcome {
@@ -44,6 +48,8 @@ impl Outcome {
             Self::Mismatch => "mismatch",
             Self::Early => "early",
             Self::BadProperty => "bad_property",
+            Self::Deferred => "deferred",
+            Self::Stopped => "stopped",
         }
     }
 }
@@ -59,22 +65,33 @@ pub(super) type Listener = Box<dyn Fn(&Event, Outcome, Duration) + Send + Sync>;
 impl<C, H> Shared<C, H> {
     /// Counts an outcome and passes it to the application's listener.
     pub(super) fn report(&self, event: &Event, outcome: Outcome, duration: Duration) {
-        let counter = match outcome {
-            Outcome::Process => &self.metrics.handled,
-            Outcome::Duplicate => &self.metrics.duplicates,
-            Outcome::Stale => &self.metrics.stale,
-            Outcome::Retry => &self.metrics.retries,
+        let (metrics, message_id) = (&self.metrics, &event.message_id);
+        match outcome {
+            Outcome::Process => metrics.handled.increment(),
+            Outcome::Duplicate => metrics.duplicates.increment(),
+            Outcome::Stale => {
+                metrics.stale.increment();
+                tracing::warn!(
+                    message_id,
+                    aggregate = event.aggregate(),
+                    seq = event.aggregate_seq,
+                    "the message is stale and was not handled: its aggregate is already past its sequence number"
+                );
+            }
+            Outcome::Retry => metrics.retries.increment(),
             Outcome::Poison
             | Outcome::Exhausted
             | Outcome::Mismatch
             | Outcome::Early
-            | Outcome::BadProperty => &self.metrics.parked,
-        };
-        counter.increment();
+            | Outcome::BadProperty => metrics.parked.increment(),
+            // A message is counted when it is stored, which other outcomes can also follow.
+            Outcome::Deferred => {}
+            Outcome::Stopped => metrics.stopped.increment(),
+        }
         if let Some(listener) = &self.listener
             && catch_unwind(AssertUnwindSafe(|| listener(event, outcome, duration))).is_err()
         {
-            tracing::error!(message_id = event.message_id, "the outcome listener panicked");
+            tracing::error!(message_id, aggregate = event.aggregate(), "the outcome listener panicked");
         }
     }
 }

@@ -130,6 +130,7 @@ fn properties_within(
     }
     tracing::warn!(
         message_id = event.message_id,
+        aggregate = event.aggregate(),
         "parked without the reason: its own headers fill the frame"
     );
     let original = whole.headers().clone().unwrap_or_default().inner().clone();

@@ -34,6 +34,33 @@ impl Retry {
     }
 }
 
+/// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
+const CONFLICTS_BEFORE_ALONE: u32 = 5;
+
+/// Further conflicts count as failures, so that a handler that always causes one is given up in the end.
+const FREE_CONFLICTS: u32 = 50;
+
+const AFTER_CONFLICT: Retry =
+    Retry { first: Duration::from_millis(10), max: Duration::from_millis(500), jitter: 0.2 };
+
+/// The number of a message's tries that ended in a serialization failure or a deadlock.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Conflicts(u32);
+
+impl Conflicts {
+    /// Counts a conflict. Returns the pause before the next try, or `None` if it must be treated as a failure.
+    pub(super) fn count(&mut self) -> Option<Duration> {
+        (self.0 < FREE_CONFLICTS).then(|| {
+            self.0 += 1;
+            AFTER_CONFLICT.delay(self.0)
+        })
+    }
+
+    pub(super) fn must_run_alone(self) -> bool {
+        self.0 >= CONFLICTS_BEFORE_ALONE
+    }
+}
+
 /// The longest pause of all workers, which an error that concerns only one message can also cause.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 

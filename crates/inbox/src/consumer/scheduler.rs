@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::deferred::Deferral;
 use super::event::Event;
 use super::parking::Parking;
+use super::retry::Conflicts;
+use super::status::Problem;
 
 /// The limits of a batch. A size of 1 turns batches off.
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +46,13 @@ pub(super) struct Delivery {
     pub(super) early_since: Option<Instant>,
     /// Set once the message has been given up and only needs to be parked.
     pub(super) parking: Option<Parking>,
+    /// With `retry_for`, set once the message only needs to be stored.
+    pub(super) deferral: Option<Deferral>,
+    /// The outage, or the limit of deferred messages, that has made the last try fail.
+    pub(super) problem: Option<Problem>,
     /// The number of consecutive tries that failed because of an outage.
     pub(super) outages: u32,
-    /// The number of tries that ended in a serialization failure or a deadlock.
-    pub(super) conflicts: u32,
+    pub(super) conflicts: Conflicts,
     /// Whether no other handler may run beside it, because it may have crashed a process or keeps conflicting.
     pub(super) alone: bool,
     /// Whether the last attempt lost its database connection.
@@ -68,7 +74,9 @@ impl Delivery {
             not_before: now,
             early_since: None,
             outages: 0,
-            conflicts: 0,
+            deferral: None,
+            problem: None,
+            conflicts: Conflicts::default(),
             alone: false,
             lost: false,
             // A redelivered message may have caused a crash, which must be attributed to it alone.
@@ -78,6 +86,11 @@ impl Delivery {
             parking,
             event,
         }
+    }
+
+    /// Whether it could not be stored, because the deferred messages are at their limit.
+    pub(super) fn is_waiting_for_room(&self) -> bool {
+        self.problem.as_ref().is_some_and(Problem::is_full)
     }
 
     fn key(&self) -> Key {

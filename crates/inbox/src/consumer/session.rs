@@ -7,7 +7,7 @@
 //! too many. A session therefore subscribes only when the database works and whatever blocked the previous
 //! session is fixed. An outage of any length then costs at most one delivery.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,15 +21,17 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ErrorKind};
 use tokio::select;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::batch::BatchEnd;
 use super::connect::{BoxError, Connect, Database, describe};
+use super::deferred::WHILE_FULL;
 use super::event::Event;
 use super::handle::Handle;
 use super::parking::ParkingPublisher;
 use super::retry::Outage;
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
+use super::status::{NotReady, Problem};
 use super::worker::{Next, Worker};
 use super::{REQUEST_TIMEOUT, Settings, Shared};
 
@@ -44,7 +46,7 @@ pub(super) enum End {
     /// A message reached the hold limit. Closing the connection is the only way to requeue in order: a quorum
     /// queue moves rejected messages, and those of a cancelled consumer, to its tail.
     Renewed,
-    Lost(String),
+    Lost(Problem),
 }
 
 /// The state of a session that starts no new work and waits for running handlers. A shutdown waits for
@@ -80,9 +82,11 @@ pub(super) struct Session<C, H> {
     /// The delivery tags of all messages that this session holds.
     unacknowledged: BTreeSet<u64>,
     acknowledged_anything: bool,
-    /// The messages whose last try failed because of an outage, by delivery tag.
+    /// The messages whose last try failed because of an outage or the limit of deferred messages, by delivery tag.
     blocked: BTreeMap<u64, Delivery>,
-    /// A message that was parked before subscribing. Its redelivery only needs an acknowledgement.
+    /// The messages that wait for room among the deferred ones. Their aggregates stay busy in the scheduler.
+    waiting_for_room: VecDeque<(Key, Delivery)>,
+    /// A message that was parked or deferred before subscribing. Its redelivery only needs an acknowledgement.
     already_parked: Option<Arc<Event>>,
 }
 
@@ -92,9 +96,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
     pub(super) async fn open(
         shared: Arc<Shared<C, H>>,
         blocked: &mut Option<Delivery>,
-    ) -> Result<Self, String> {
-        let mut database = Some(open_step(shared.checked_database()).await?);
-        let connection = Arc::new(open_step(shared.connect.broker()).await?);
+    ) -> Result<Self, Problem> {
+        let mut database = Some(open_step(NotReady::Database, shared.checked_database()).await?);
+        let connection = Arc::new(open_step(NotReady::Broker, shared.connect.broker()).await?);
         let parking = Arc::new(ParkingPublisher::default());
         let mut already_parked = None;
         if let Some(delivery) = blocked {
@@ -104,15 +108,26 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 parking: Arc::clone(&parking),
                 draining: Arc::default(),
             };
-            if let Err(outage) = worker.step(delivery, &mut database).await {
-                let id = &delivery.event.message_id;
-                return Err(format!("process message {id:?}: {}", describe(&*outage)));
-            }
-            already_parked =
-                blocked.take().filter(|delivery| delivery.parking.is_some()).map(|delivery| delivery.event);
+            let next = loop {
+                match worker.step(delivery, &mut database).await {
+                    Ok(next) => break next,
+                    Err(problem) if problem.is_full() => {
+                        shared.health.set_deliveries(Some(&problem));
+                        sleep(WHILE_FULL).await;
+                    }
+                    Err(Problem { reason, detail }) => {
+                        let id = &delivery.event.message_id;
+                        return Err(Problem::new(reason, format!("process message {id:?}: {detail}")));
+                    }
+                }
+            };
+            let is_put_aside =
+                next == Next::Settled && (delivery.parking.is_some() || delivery.deferral.is_some());
+            already_parked = blocked.take().filter(|_| is_put_aside).map(|delivery| delivery.event);
         }
         let events = connection.events_listener().boxed();
-        let (channel, deliveries) = open_step(subscribe(&connection, &shared.settings)).await?;
+        let (channel, deliveries) =
+            open_step(NotReady::Broker, subscribe(&connection, &shared.settings)).await?;
         Ok(Self {
             shared,
             connection,
@@ -130,6 +145,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             unacknowledged: BTreeSet::new(),
             acknowledged_anything: false,
             blocked: BTreeMap::new(),
+            waiting_for_room: VecDeque::new(),
             already_parked,
         })
     }
@@ -145,7 +161,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
     }
 
     pub(super) async fn run(&mut self, mut stop: Pin<&mut impl Future<Output = ()>>) -> End {
-        self.shared.metrics.connected(true);
+        self.shared.health.set_deliveries(None);
         let mut draining: Option<Draining> = None;
         loop {
             let lost = match &mut draining {
@@ -162,7 +178,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 (None, _) => {}
                 // Do not reconnect during shutdown.
                 (Some(_), Some(Draining { end: End::Stopped, .. })) => return End::Stopped,
-                (Some(outage), _) => return End::Lost(describe(&*outage)),
+                (Some(outage), _) => return End::Lost(Problem::new(NotReady::Broker, describe(&*outage))),
             }
         }
     }
@@ -173,7 +189,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
         draining: &mut Option<Draining>,
     ) -> Result<(), BoxError> {
         let settings = &self.shared.settings;
-        let overdue = self.scheduler.oldest().map(|since| since + settings.hold_limit);
+        let waiting_for_room = self.waiting_for_room.iter().map(|(_, delivery)| delivery.since);
+        let overdue =
+            waiting_for_room.chain(self.scheduler.oldest()).min().map(|since| since + settings.hold_limit);
         let far = Instant::now() + REQUEST_TIMEOUT;
         // While all workers are busy, a due retry must not wake the loop.
         let free = self.tasks.len() < settings.workers;
@@ -259,6 +277,18 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 parking: Arc::clone(&self.parking),
                 draining: Arc::clone(&self.draining),
             };
+            // At the limit of deferred messages, only the stores that have hit it are repeated.
+            if self.blocked.values().any(Delivery::is_waiting_for_room) {
+                let due = self.waiting_for_room.front().map_or(now + WHILE_FULL, |(_, it)| it.not_before);
+                if due <= now
+                    && let Some((key, delivery)) = self.waiting_for_room.pop_front()
+                {
+                    self.start_single(worker, key, delivery);
+                    continue;
+                }
+                self.paused_until = Some(due);
+                return;
+            }
             if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.shared.settings.early_wait) {
                 self.tasks.spawn(async move {
                     TaskResult::GapResolved { key, deliveries: worker.close_gap(deliveries).await }
@@ -278,16 +308,20 @@ impl<C: Connect, H: Handle> Session<C, H> {
                     return;
                 }
                 Batch::None => {
-                    let Some((key, mut delivery)) = self.scheduler.next(now) else { return };
-                    let mut database = self.idle.pop();
-                    self.tasks.spawn(async move {
-                        let next = worker.work(&mut delivery, &mut database).await;
-                        TaskResult::Processed { key, delivery: Box::new(delivery), next, database }
-                    });
+                    let Some((key, delivery)) = self.scheduler.next(now) else { return };
+                    self.start_single(worker, key, delivery);
                 }
             }
             self.outage.on_start(&self.shared.settings.retry, now);
         }
+    }
+
+    fn start_single(&mut self, worker: Worker<C, H>, key: Key, mut delivery: Delivery) {
+        let mut database = self.idle.pop();
+        self.tasks.spawn(async move {
+            let next = worker.work(&mut delivery, &mut database).await;
+            TaskResult::Processed { key, delivery: Box::new(delivery), next, database }
+        });
     }
 
     fn next_batch(&mut self, now: Instant) -> Batch {
@@ -336,15 +370,14 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 if delivery.parking.is_none() && !delivery.lost {
                     self.note_database(delivery.outages == 0, now);
                 }
-                if delivery.outages > 0 {
-                    self.blocked.insert(delivery.tag, (*delivery).clone());
-                } else {
-                    self.blocked.remove(&delivery.tag);
-                }
+                self.note_problem(&delivery);
                 match next {
                     Next::Settled => {
                         self.scheduler.settled(&key, now);
                         return vec![delivery.tag];
+                    }
+                    Next::Retry if delivery.is_waiting_for_room() => {
+                        self.waiting_for_room.push_back((key, *delivery))
                     }
                     Next::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
                     Next::Early => self.scheduler.hold(&key, *delivery, now),
@@ -352,6 +385,18 @@ impl<C: Connect, H: Handle> Session<C, H> {
             }
         }
         Vec::new()
+    }
+
+    /// Updates the blocked messages and the status after a try.
+    fn note_problem(&mut self, delivery: &Delivery) {
+        if delivery.problem.is_some() {
+            self.blocked.insert(delivery.tag, delivery.clone());
+        } else if self.blocked.remove(&delivery.tag).is_none() {
+            return;
+        }
+        // One lost connection can be the handler's fault. If it is an outage, the next try shows that.
+        let problem = self.blocked.values().filter(|it| !it.lost).find_map(|it| it.problem.as_ref());
+        self.shared.health.set_deliveries(problem);
     }
 
     fn note_database(&mut self, is_usable: bool, now: Instant) {
@@ -368,7 +413,6 @@ impl<C, H> Drop for Session<C, H> {
     fn drop(&mut self) {
         // Dropping the session aborts its workers.
         self.shared.metrics.set_in_progress(0);
-        self.shared.metrics.connected(false);
     }
 }
 
@@ -407,11 +451,16 @@ async fn consume(
 }
 
 /// Runs one step of opening a session with a timeout, and formats its error for the log.
-async fn open_step<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, String> {
-    match timeout(REQUEST_TIMEOUT, step).await {
-        Ok(result) => result.map_err(|error| format!("open the session: {}", describe(&*error))),
-        Err(_) => Err(format!("open the session: no answer within {REQUEST_TIMEOUT:?}")),
-    }
+async fn open_step<T>(
+    reason: NotReady,
+    step: impl Future<Output = Result<T, BoxError>>,
+) -> Result<T, Problem> {
+    let error = match timeout(REQUEST_TIMEOUT, step).await {
+        Ok(Ok(opened)) => return Ok(opened),
+        Ok(Err(error)) => describe(&*error),
+        Err(_) => format!("no answer within {REQUEST_TIMEOUT:?}"),
+    };
+    Err(Problem::new(reason, format!("open the session: {error}")))
 }
 
 /// Returns an error if a lapin event means that the connection is lost.

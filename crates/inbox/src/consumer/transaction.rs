@@ -6,11 +6,12 @@
 
 use futures_util::future::join;
 use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::{Client, IsolationLevel, SimpleQueryMessage, Transaction};
+use tokio_postgres::{Client, IsolationLevel, Row, SimpleQueryMessage, Transaction};
 
+use super::claim::{Claim, Claimed};
 use super::connect::Database;
 use crate::error::Error;
-use crate::inbox::{Inbox, Message, Verdict};
+use crate::inbox::{Inbox, Parameters};
 
 /// Builds the statements that disable the timeouts in effect. A claim must be able to wait for a concurrent copy,
 /// and `handle_limit` already bounds the handler.
@@ -74,15 +75,30 @@ impl Database {
         Ok(transaction)
     }
 
+    /// Runs a statement that returns one row, in a READ COMMITTED transaction of its own.
+    pub(super) async fn call(
+        &mut self,
+        call: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Row, tokio_postgres::Error> {
+        let transaction = start(&mut self.client, true).await?;
+        let (overridden, row) =
+            join(transaction.batch_execute(&self.overrides), transaction.query_typed_one(call, parameters))
+                .await;
+        let row = overridden.and(row)?;
+        transaction.commit().await?;
+        Ok(row)
+    }
+
     /// Begins a transaction and claims a message in it. The overrides share a round trip with the claim.
     ///
     /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
     pub(super) async fn begin_claim(
         &mut self,
         inbox: &Inbox,
-        message: Message<'_>,
+        claim: &Claim<'_>,
         take_turn: bool,
-    ) -> Result<(Transaction<'_>, Verdict), Error> {
+    ) -> Result<(Transaction<'_>, Claimed), Error> {
         let transaction = start(&mut self.client, self.read_committed).await?;
         let turn = if take_turn {
             let name: String = inbox.consumer().bytes().flat_map(hex_digits).collect();
@@ -92,7 +108,7 @@ impl Database {
         };
         let setup = format!("{};{turn}{GUARD}", self.overrides);
         let (overridden, verdict) =
-            join(transaction.batch_execute(&setup), inbox.claim(&transaction, message)).await;
+            join(transaction.batch_execute(&setup), claim.make(inbox, &transaction)).await;
         overridden?;
         Ok((transaction, verdict?))
     }
@@ -102,15 +118,15 @@ fn hex_digits(byte: u8) -> impl Iterator<Item = char> {
     [byte >> 4, byte & 15].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16))
 }
 
-/// Makes the next claim that `Inbox::declare_claims` prepared. Like the guard, its cursor exists only in the
+/// Makes the next claim that `declare_claims` prepared. Like the guard, its cursor exists only in the
 /// consumer's transaction, so the claim fails if a handler has ended that.
-pub(super) async fn claim_next(transaction: &Transaction<'_>) -> Result<Verdict, Error> {
+pub(super) async fn claim_next(transaction: &Transaction<'_>) -> Result<Claimed, Error> {
     let messages = transaction.simple_query("fetch postrider_claims").await?;
     let verdict = messages.iter().find_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0),
         _ => None,
     });
-    Verdict::parse(verdict.unwrap_or_default())
+    Claimed::parse(verdict.unwrap_or_default())
 }
 
 /// The SQLSTATE of a database error, which the handler may have wrapped. Empty if there is none.

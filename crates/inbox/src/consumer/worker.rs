@@ -1,33 +1,26 @@
-//! Processes one message: makes an attempt, and after a failure records it and retries or parks the message.
+//! Processes one message: makes an attempt, and after a failure records it and retries, parks or defers it.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use futures_util::FutureExt as _;
 use lapin::Connection;
 use tokio::time::{Instant, timeout};
 
+use super::claim::Claim;
 use super::connect::{BoxError, Connect, Database, describe};
+use super::deferred::{Deferral, WHILE_FULL};
 use super::event::Event;
 use super::handle::{Gap, GapAnswer, Handle};
 use super::outcome::Outcome;
 use super::parking::{Parking, ParkingPublisher, Reason};
-use super::retry::Retry;
 use super::scheduler::Delivery;
+use super::status::{NotReady, Problem};
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
 use crate::inbox::{Failed, Message, storable_texts};
-
-/// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
-const CONFLICTS_BEFORE_ALONE: u32 = 5;
-
-/// Further conflicts count as failures, so that a handler that always causes one is parked in the end.
-const FREE_CONFLICTS: u32 = 50;
-
-const AFTER_CONFLICT: Retry =
-    Retry { first: Duration::from_millis(10), max: Duration::from_millis(500), jitter: 0.2 };
 
 /// The context of one worker task.
 pub(super) struct Worker<C, H> {
@@ -55,6 +48,8 @@ pub(super) enum AttemptResult {
     Settled(Outcome),
     Stale,
     Early,
+    /// The aggregate has deferred messages.
+    Defer,
     /// The message may have crashed a process, so its handler must run while no other does.
     Alone,
     /// The last attempt ended with a crash.
@@ -75,7 +70,7 @@ pub(super) enum AttemptResult {
 pub(super) enum Recorded {
     Settled(Outcome),
     Early,
-    /// It is marked for a retry or for parking.
+    /// It is marked for a retry, for parking or for being deferred.
     Marked,
 }
 
@@ -95,9 +90,33 @@ impl<C: Connect, H> Shared<C, H> {
     pub(super) async fn checked_database(&self) -> Result<Database, BoxError> {
         let mut database = self.database().await?;
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        let (transaction, _) = database.begin_claim(&self.inbox, Message::new(&id), false).await?;
+        let claim = Claim { id: &id, in_order: self.retry_for.is_some(), ..Claim::default() };
+        let (transaction, _) = database.begin_claim(&self.inbox, &claim, false).await?;
         transaction.rollback().await?;
         Ok(database)
+    }
+
+    /// Takes the idle connection, unless the server or a pooler has closed it, or else opens one.
+    pub(super) async fn take_database(&self, idle: &mut Option<Database>) -> Result<Database, BoxError> {
+        match idle.take().filter(|database| !database.client.is_closed()) {
+            Some(database) => Ok(database),
+            None => self.database().await,
+        }
+    }
+
+    /// Returns the message with its sequence number, if that can become the baseline of its aggregate.
+    fn baseline_message<'a>(&self, claim: &'a Claim<'_>) -> Option<Message<'a>> {
+        let message = Message::new(claim.id).sequence(claim.aggregate.as_deref()?, claim.seq?);
+        self.inbox.baseline(message).map(|_| message)
+    }
+
+    /// Keeps a later message from becoming the baseline of a new aggregate, which would make this one stale.
+    pub(super) async fn set_baseline(&self, database: &mut Database, claim: &Claim<'_>) -> Result<(), Error> {
+        let Some(message) = self.baseline_message(claim) else { return Ok(()) };
+        let transaction = database.begin().await?;
+        self.inbox.set_baseline(transaction.client(), message).await?;
+        // After an error that was tolerated, this rolls back.
+        Ok(transaction.commit().await?)
     }
 
     /// Counts a failed attempt. Each version of the text needs its own transaction, because a rejected one aborts it.
@@ -111,7 +130,7 @@ impl<C: Connect, H> Shared<C, H> {
         let mut text = &error;
         loop {
             let transaction = database.begin().await?;
-            match self.inbox.record(transaction.client(), event.message(None), text).await {
+            match self.inbox.record(transaction.client(), Message::new(&event.message_id), text).await {
                 Ok(failed) => return Ok(transaction.commit().await.map(|()| failed)?),
                 Err(Error::Argument(_)) if *text != ascii => text = &ascii,
                 Err(error) => return Err(error),
@@ -121,12 +140,19 @@ impl<C: Connect, H> Shared<C, H> {
 }
 
 impl<C: Connect, H: Handle> Worker<C, H> {
-    /// Like [`Self::step`], but schedules a retry after an outage.
+    /// Like [`Self::step`], but schedules another try after a problem.
     pub(super) async fn work(self, delivery: &mut Delivery, idle: &mut Option<Database>) -> Next {
-        match self.step(delivery, idle).await {
+        let result = self.step(delivery, idle).await;
+        delivery.problem = result.as_ref().err().cloned();
+        match result {
             Ok(next) => {
                 delivery.outages = 0;
                 next
+            }
+            Err(problem) if problem.is_full() => {
+                delivery.outages = 0;
+                delivery.not_before = Instant::now() + WHILE_FULL;
+                Next::Retry
             }
             Err(outage) => {
                 delivery.outages += 1;
@@ -134,8 +160,9 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 if delivery.outages == 1 {
                     tracing::warn!(
                         message_id = delivery.event.message_id,
+                        aggregate = delivery.event.aggregate(),
                         "message delayed by an outage: {}",
-                        describe(&*outage)
+                        outage.detail
                     );
                 }
                 Next::Retry
@@ -143,80 +170,127 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         }
     }
 
-    /// Makes one attempt, or parks the message. An error means that a server is unavailable.
+    /// Makes one attempt unless the message has been given up, and parks or defers it if that is needed. An error
+    /// means that a server is unavailable, or that the deferred messages are at their limit.
     ///
     /// The connection in `idle` is used if there is one. A connection that can be reused is left there.
     pub(super) async fn step(
         &self,
         delivery: &mut Delivery,
         idle: &mut Option<Database>,
-    ) -> Result<Next, BoxError> {
-        let settings = &self.shared.settings;
-        if delivery.parking.is_none() {
-            let was_lost = std::mem::take(&mut delivery.lost);
-            let mut database = self.take_database(idle).await?;
-            let (started, alone) = (Instant::now(), delivery.alone || settings.workers == 1);
-            let attempt = async {
-                timeout(settings.handle_limit, self.shared.attempt(&delivery.event, &mut database, alone))
-                    .await
-            };
-            let result = self.shared.in_turn(delivery.alone, attempt).await.ok();
-            delivery.duration = started.elapsed();
-            let result = match result {
-                Some(AttemptResult::Lost(error)) if !was_lost => {
-                    delivery.lost = true;
-                    return Err(error.into());
-                }
-                Some(AttemptResult::Lost(error)) => {
-                    database = self.shared.database().await?;
-                    AttemptResult::Failed(error)
-                }
-                Some(result) => result,
-                None => {
-                    // Dropping the old connection aborts its transaction.
-                    database = self.shared.database().await?;
-                    AttemptResult::Failed(format!("it was not handled within {:?}", settings.handle_limit))
-                }
-            };
-            let recorded = self.record_result(delivery, &mut database, result).await?;
-            *idle = Some(database);
-            match recorded {
+    ) -> Result<Next, Problem> {
+        let shared = &self.shared;
+        if let Some(parking) = delivery.parking.take_if(|_| shared.retry_for.is_some()) {
+            delivery.deferral = Some(shared.bad_property_deferral(&parking));
+        }
+        if delivery.parking.is_none() && delivery.deferral.is_none() {
+            match self.try_once(delivery, idle).await.map_err(|error| Problem::database(&*error))? {
                 Recorded::Settled(outcome) => {
-                    self.shared.report(&delivery.event, outcome, delivery.duration);
+                    shared.report(&delivery.event, outcome, delivery.duration);
                     return Ok(Next::Settled);
                 }
                 Recorded::Early => return Ok(Next::Early),
                 Recorded::Marked => {}
             }
         }
+        if let Some(deferral) = delivery.deferral.clone() {
+            return shared.defer(delivery, &deferral, idle).await;
+        }
 
         let Some(parking) = &delivery.parking else { return Ok(Next::Retry) };
+        let event = &delivery.event;
+        self.ensure_baseline(event, parking, idle).await.map_err(|error| Problem::database(&*error))?;
         self.parking
-            .park(&self.connection, settings, self.shared.inbox.consumer(), &delivery.event, parking)
-            .await?;
-        self.shared.report(&delivery.event, parking.reason.outcome(), delivery.duration);
-        let (id, reason) = (&delivery.event.message_id, parking.reason);
-        tracing::warn!(message_id = id, ?reason, "parked: {}", parking.error);
+            .park(&self.connection, &shared.settings, shared.inbox.consumer(), event, parking)
+            .await
+            .map_err(|error| Problem::new(NotReady::Parking, describe(&*error)))?;
+        shared.report(event, parking.reason.outcome(), delivery.duration);
+        let (message_id, aggregate, reason) = (&event.message_id, event.aggregate(), parking.reason);
+        tracing::warn!(message_id, aggregate, ?reason, "parked: {}", parking.error);
         Ok(Next::Settled)
     }
 
-    /// Takes the idle connection, unless the server or a pooler has closed it, or else opens one.
-    pub(super) async fn take_database(&self, idle: &mut Option<Database>) -> Result<Database, BoxError> {
-        match idle.take().filter(|database| !database.client.is_closed()) {
-            Some(database) => Ok(database),
-            None => self.shared.database().await,
+    /// Makes one attempt and records its result. An error means that the database is unavailable.
+    async fn try_once(
+        &self,
+        delivery: &mut Delivery,
+        idle: &mut Option<Database>,
+    ) -> Result<Recorded, BoxError> {
+        let (shared, settings) = (&self.shared, &self.shared.settings);
+        let was_lost = std::mem::take(&mut delivery.lost);
+        let mut database = shared.take_database(idle).await?;
+        // Deferred messages are retried beside the only worker.
+        let alone = delivery.alone || (settings.workers == 1 && shared.retry_for.is_none());
+        let started = Instant::now();
+        let attempt = async {
+            timeout(settings.handle_limit, shared.attempt_delivery(&delivery.event, &mut database, alone))
+                .await
+        };
+        let result = shared.in_turn(delivery.alone, attempt).await.ok();
+        delivery.duration = started.elapsed();
+        let result = match result {
+            Some(AttemptResult::Lost(error)) if !was_lost => {
+                delivery.lost = true;
+                return Err(error.into());
+            }
+            Some(AttemptResult::Lost(error)) => {
+                database = shared.database().await?;
+                AttemptResult::Failed(error)
+            }
+            Some(result) => result,
+            None => {
+                // Dropping the old connection aborts its transaction.
+                database = shared.database().await?;
+                shared.too_slow()
+            }
+        };
+        let recorded = self.record_result(delivery, &mut database, result, true).await?;
+        *idle = Some(database);
+        Ok(recorded)
+    }
+
+    /// Sets the baseline before a message is parked, because its failure may not have done so.
+    async fn ensure_baseline(
+        &self,
+        event: &Event,
+        parking: &Parking,
+        idle: &mut Option<Database>,
+    ) -> Result<(), BoxError> {
+        let claim = self.shared.claim_for(event);
+        // An early message has an aggregate with a baseline, and the id of a mismatch is completed.
+        let is_needed = !matches!(parking.reason, Reason::Early | Reason::Mismatch);
+        if is_needed && self.shared.baseline_message(&claim).is_some() {
+            let mut database = self.shared.take_database(idle).await?;
+            timeout(REQUEST_TIMEOUT, self.shared.set_baseline(&mut database, &claim)).await??;
+            *idle = Some(database);
         }
+        Ok(())
     }
 
     /// Records the result of an attempt in the inbox and in `delivery`.
+    ///
+    /// `is_first` is false if earlier messages of the aggregate were rolled back with this one. It must then not become
+    /// the baseline, which would make them stale.
     pub(super) async fn record_result(
         &self,
         delivery: &mut Delivery,
         database: &mut Database,
         result: AttemptResult,
+        is_first: bool,
     ) -> Result<Recorded, BoxError> {
         let (shared, event) = (&self.shared, Arc::clone(&delivery.event));
+        if matches!(result, AttemptResult::Conflict(_))
+            && let Some(pause) = delivery.conflicts.count()
+        {
+            delivery.alone |= delivery.conflicts.must_run_alone();
+            delivery.not_before = Instant::now() + pause;
+            return Ok(Recorded::Marked);
+        }
+        // The message is not stored here, because earlier messages of a failed batch must be handled first.
+        delivery.deferral = shared.retry_for.and_then(|_| Deferral::after(&result));
         let (mut reason, error) = match result {
+            _ if delivery.deferral.is_some() => return Ok(Recorded::Marked),
+            AttemptResult::Defer => return Err(Error::Unknown("defer".to_owned()).into()),
             AttemptResult::Settled(outcome) => {
                 shared.liveness.noted().remove(&event.message_id);
                 return Ok(Recorded::Settled(outcome));
@@ -235,18 +309,17 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 return Ok(Recorded::Marked);
             }
             AttemptResult::Outage(error) | AttemptResult::Lost(error) => return Err(error.into()),
-            AttemptResult::Conflict(_) if delivery.conflicts < FREE_CONFLICTS => {
-                delivery.conflicts += 1;
-                delivery.alone |= delivery.conflicts >= CONFLICTS_BEFORE_ALONE;
-                delivery.not_before = Instant::now() + AFTER_CONFLICT.delay(delivery.conflicts);
-                return Ok(Recorded::Marked);
-            }
             AttemptResult::Failed(error) | AttemptResult::Conflict(error) => (None, error),
             AttemptResult::Permanent(reason, error) => (Some(reason), error),
         };
         let (mut attempts, mut first_failed_at) = (0, SystemTime::now());
         if reason != Some(Reason::Mismatch) {
-            let recorded = shared.record_failure(database, &event, &error);
+            let recorded = async {
+                if is_first {
+                    shared.set_baseline(database, &shared.claim_for(&event)).await?;
+                }
+                shared.record_failure(database, &event, &error).await
+            };
             if let Some(reason) = reason {
                 // The message must not be handled again, even if an outage keeps the failure from being counted.
                 delivery.parking = Some(Parking::without_attempt(reason, error.clone()));
@@ -274,6 +347,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             shared.report(&event, Outcome::Retry, delivery.duration);
             tracing::info!(
                 message_id = event.message_id,
+                aggregate = event.aggregate(),
                 failures,
                 "the handler failed and will be retried: {error}"
             );

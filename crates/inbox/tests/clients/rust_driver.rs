@@ -5,14 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use lapin::BasicProperties;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Urls};
+use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Health, Settings, Urls};
 use testenv::LIMIT;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
+
+/// The bounds of the histogram's buckets, in seconds.
+const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// The settings that the drivers of all languages take.
 pub(crate) struct DriverSettings {
@@ -26,7 +32,7 @@ pub(crate) struct DriverSettings {
     pub(crate) batch_size: usize,
     pub(crate) batch_wait: Duration,
     pub(crate) retry_for: Option<Duration>,
-    /// An environment variable for the drivers that are processes.
+    /// An environment variable. The Rust driver, which is not a process, understands only `METRICS_PORT`.
     pub(crate) variable: Option<(&'static str, String)>,
 }
 
@@ -57,29 +63,43 @@ impl Output {
 impl RustDriver {
     pub(crate) fn start(driver: DriverSettings) -> Self {
         let urls = Urls { broker: driver.amqp_url, database: driver.database_url };
+        let defaults = Settings::new(driver.queue);
         let settings = Settings {
-            prefetch: driver.prefetch,
+            prefetch: if driver.prefetch == 0 { defaults.prefetch } else { driver.prefetch },
             workers: driver.workers,
             handle_limit: Duration::from_secs(600),
             drain_limit: Duration::from_secs(2),
             attempts: 3,
             check_sequence: true,
             early_wait: driver.early_wait,
-            ..Settings::new(driver.queue)
+            ..defaults
         };
         let (stop, stopped) = oneshot::channel();
         let mut task = JoinSet::new();
         let output = Output::default();
         let outcomes = output.clone();
-        let consumer = Consumer::new(settings, Inbox::new("report-worker"), urls, Handler(output.clone()))
+        let recorder =
+            PrometheusBuilder::new().set_buckets(&BUCKETS).expect("there are buckets").build_recorder();
+        let create = || Consumer::new(settings, Inbox::new("report-worker"), urls, Handler(output.clone()));
+        let mut consumer = metrics::with_local_recorder(&recorder, create)
             .batches(driver.batch_size, driver.batch_wait)
             .on_outcome(move |event, outcome, _| {
                 if event.event_type != "placed" {
                     outcomes.print(format!("outcome {} {outcome}", event.message_id));
                 }
             });
+        if let Some(duration) = driver.retry_for.filter(|duration| !duration.is_zero()) {
+            consumer = consumer.retry_for(duration);
+        }
+        let port = driver.variable.filter(|(name, _)| *name == "METRICS_PORT").map(|(_, port)| port);
+        let (health, statuses, exporter) = (consumer.health(), output.clone(), recorder.handle());
         task.spawn(async move {
-            consumer.run(async { drop(stopped.await) }).await;
+            tokio::select! {
+                () = consumer.run(async { drop(stopped.await) }) => {}
+                () = print_status_changes(&health, &statuses) => {}
+                served = serve_metrics(port.as_deref(), &exporter), if port.is_some() => served?,
+            }
+            statuses.print(format!("status {}", health.status()));
             Ok(())
         });
         Self { task, stop, output }
@@ -91,6 +111,38 @@ impl RustDriver {
     }
 }
 
+async fn print_status_changes(health: &Health, output: &Output) {
+    let mut printed = None;
+    loop {
+        let status = health.status();
+        if printed.as_ref() != Some(&status) {
+            output.print(format!("status {status}"));
+            printed = Some(status);
+        }
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Answers every request with the metrics.
+async fn serve_metrics(port: Option<&str>, exporter: &PrometheusHandle) -> Result<()> {
+    let listener = TcpListener::bind(format!("127.0.0.1:{}", port.context("there is a port")?)).await?;
+    loop {
+        let (mut stream, _) = listener.accept().await?;
+        let answer = async {
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await?);
+            }
+            let page = exporter.render();
+            let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\nContent-Length";
+            stream.write_all(format!("{head}: {}\r\n\r\n{page}", page.len()).as_bytes()).await?;
+            stream.shutdown().await
+        };
+        // A failed scrape must not stop the consumer.
+        let _ = timeout(Duration::from_secs(5), answer).await;
+    }
+}
+
 struct Handler(Output);
 
 impl Handle for Handler {
@@ -99,6 +151,12 @@ impl Handle for Handler {
             // The borrow checker does not let a task outlive the handler with its transaction.
             self.0.print(format!("late {}", event.message_id));
             return Err(HandleError::transient("one step failed"));
+        }
+        if event.event_type == "echo" {
+            // The handler has only a shared reference, so it cannot change the message afterwards.
+            let Event { message_id, exchange, routing_key, .. } = event;
+            self.0
+                .print(format!("seen {message_id} exchange={exchange} routing_key={routing_key} {event:?}"));
         }
         if event.event_type == "restart" {
             transaction.batch_execute("rollback").await?;
@@ -119,7 +177,7 @@ impl Handle for Handler {
             }
             "sleep" | "busy" => {
                 let time = String::from_utf8_lossy(&event.body).parse().map_err(HandleError::poison)?;
-                tokio::time::sleep(Duration::from_millis(time)).await;
+                sleep(Duration::from_millis(time)).await;
             }
             _ => {}
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use postrider_inbox::consumer::{
-    Connect, Consumer, ConsumerMetrics, Counts, Event, Handle, HandleError, Retry, Settings, Urls,
+    Connect, Consumer, ConsumerMetrics, Counts, Event, Handle, HandleError, Health, NotReady, Retry,
+    Settings, Urls,
 };
 use postrider_inbox::{INBOX_SQL, Inbox};
 use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
@@ -71,6 +72,24 @@ impl TestEnv {
         Running::start(Consumer::new(self.settings.clone(), inbox, connect, handler))
     }
 
+    /// Starts a consumer with `retry_for`.
+    pub(crate) fn run_deferring(&self, handler: impl Handle) -> Running {
+        let consumer = Consumer::new(self.settings.clone(), Inbox::new("worker"), self.urls.clone(), handler);
+        Running::start(consumer.retry_for(Duration::MAX))
+    }
+
+    /// Waits until the deferred messages are as expected, such as `E-1 stopped poison, E-2 blocked`.
+    pub(crate) async fn wait_deferred(&self, expected: &str) -> Result<()> {
+        let query = "select coalesce(string_agg(concat_ws(' ', message_id, state, reason), ', ' order by message_id), '')
+            from postrider.inbox_deferred";
+        let mut last = String::new();
+        let reached = eventually(expected, LIMIT, async || {
+            last = self.sql.query_one(query, &[]).await?.get(0);
+            Ok((last == expected).then_some(()))
+        });
+        reached.await.with_context(|| format!("the deferred messages are: {last}"))
+    }
+
     /// Takes a parked message.
     pub(crate) async fn parked(&self) -> Result<Delivery> {
         let queue = self.open_parking().await?;
@@ -101,6 +120,7 @@ impl TestEnv {
 
 /// A running consumer. Dropping it aborts the consumer, like a crash.
 pub(crate) struct Running {
+    pub(crate) health: Health,
     metrics: Arc<ConsumerMetrics>,
     stop: oneshot::Sender<()>,
     tasks: JoinSet<()>,
@@ -108,11 +128,11 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn start(consumer: Consumer<impl Connect, impl Handle>) -> Self {
-        let metrics = consumer.metrics();
+        let (health, metrics) = (consumer.health(), consumer.metrics());
         let (stop, stopped) = oneshot::channel();
         let mut tasks = JoinSet::new();
         tasks.spawn(consumer.run(async move { drop(stopped.await) }));
-        Self { metrics, stop, tasks }
+        Self { health, metrics, stop, tasks }
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -121,6 +141,15 @@ impl Running {
 
     pub(crate) async fn wait(&self, what: &str, condition: impl Fn(Counts) -> bool) -> Result<()> {
         eventually(what, LIMIT, async || Ok(condition(self.counts()).then_some(()))).await
+    }
+
+    /// Waits until the status has this reason, or is ready, and returns its detail.
+    pub(crate) async fn wait_status(&self, reason: Option<NotReady>) -> Result<String> {
+        let reached = eventually(format!("the status {reason:?}"), LIMIT, async || {
+            let status = self.health.status();
+            Ok((status.reason() == reason).then(|| status.detail().to_owned()))
+        });
+        reached.await.with_context(|| format!("the status is {}", self.health.status()))
     }
 
     /// Shuts the consumer down gracefully and returns its final counts.

@@ -62,6 +62,32 @@ async fn metrics_match_the_counts_and_the_documentation() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn deferred_messages_are_counted() -> Result<()> {
+    let env = TestEnv::new("deferred metrics").await?;
+    env.publish(vec![sequenced("o", 1, "twice"), sequenced("o", 2, "poison"), message("E-1", "poison")])
+        .await?;
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let running = metrics::with_local_recorder(&recorder, || env.run_deferring(TestHandler::default()));
+    env.wait_deferred("E-1 stopped poison, o-2 stopped poison").await?;
+    running.stop().await?;
+
+    let page = recorder.handle().render();
+    let labels = format!("{{consumer=\"worker\",queue=\"{}\"}}", env.queue.name());
+    for (name, expected) in [
+        ("deferred_total", 3),
+        ("stopped_total", 2),
+        ("retries_total", 2),
+        ("handled_total", 1),
+        ("parked_total", 0),
+        ("in_progress", 0),
+    ] {
+        let line = format!("postrider_inbox_{name}{labels} {expected}");
+        assert!(page.lines().any(|found| found == line), "{line} is not in\n{page}");
+    }
+    Ok(())
+}
+
 /// Formats the exported metrics as rows of the table in the documentation.
 fn rows(page: &str) -> BTreeSet<String> {
     let mut help = "";

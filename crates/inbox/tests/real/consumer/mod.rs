@@ -1,13 +1,18 @@
 //! The consumer loop, with a real broker and database.
 
 mod bad_handlers;
+mod baseline;
 mod batches;
 mod crashes;
+mod deferred;
 mod delivery;
+mod emitting;
 mod failover;
 mod failures;
 mod fixture;
 mod gaps;
 mod limits;
+mod logs;
 mod metrics;
 mod non_utf8;
+mod status;

@@ -1,4 +1,4 @@
-//! Messages with non-UTF-8 properties are parked, with the original bytes in a header.
+//! Messages with non-UTF-8 properties are parked or stopped, with the original bytes in a header.
 
 use std::process::Command;
 
@@ -28,16 +28,35 @@ with pika.BlockingConnection(pika.URLParameters(url)) as connection:
     send(b'good', message_id='E-5')
 ";
 
+fn publish(env: &TestEnv) -> Result<()> {
+    let mut publish = Command::new(languages::python()?);
+    publish.args(["-c", PUBLISH, env.queue.url(), env.queue.name(), &env.scope.named("x")]);
+    let published = publish.output().context("start Python")?;
+    ensure!(published.status.success(), "{}", String::from_utf8_lossy(&published.stderr));
+    Ok(())
+}
+
 mod extended {
     use super::*;
 
     #[tokio::test]
+    async fn non_utf8_messages_stay_stopped_when_they_are_retried() -> Result<()> {
+        const STOPPED: &str = "E-2 stopped poison, E-3 stopped poison, E-4 stopped poison, stopped invalid";
+        let env = TestEnv::without_parking("deferred bytes").await?;
+        publish(&env)?;
+        let running = env.run_deferring(TestHandler::default());
+        env.wait_deferred(STOPPED).await?;
+        env.sql.batch_execute("select postrider.inbox_retry(number) from postrider.inbox_deferred").await?;
+        env.wait_deferred(STOPPED).await?;
+        running.wait("the valid ones", |counts| counts.handled >= 2).await?;
+        assert_eq!(running.stop().await?.handled, 2);
+        Ok(())
+    }
+
+    #[tokio::test]
     async fn non_utf8_messages_are_parked_and_others_are_handled() -> Result<()> {
         let env = TestEnv::new("loop bytes").await?;
-        let mut publish = Command::new(languages::python()?);
-        publish.args(["-c", PUBLISH, env.queue.url(), env.queue.name(), &env.scope.named("x")]);
-        let published = publish.output().context("start Python")?;
-        ensure!(published.status.success(), "{}", String::from_utf8_lossy(&published.stderr));
+        publish(&env)?;
 
         let running = env.run(TestHandler::default());
         running.wait("all to be settled", |counts| counts.handled + counts.parked == 6).await?;

@@ -1,0 +1,145 @@
+//! Takes the deferred messages that are due, and starts a job for each.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::select;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use super::job::{Job, OUTAGE};
+use crate::consumer::connect::{BoxError, Connect, Database};
+use crate::consumer::handle::Handle;
+use crate::consumer::liveness::CANCEL_LIMIT;
+use crate::consumer::status::Problem;
+use crate::consumer::{REQUEST_TIMEOUT, Shared};
+use crate::error::Error;
+use crate::inbox::Parameters;
+
+/// How often the database is asked while nothing is due.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs up to `workers` jobs at a time, independently of the broker and of the workers that handle deliveries.
+pub(in crate::consumer) struct Dispatcher<C, H> {
+    shared: Arc<Shared<C, H>>,
+    /// Each job returns its connection if that can be reused.
+    jobs: JoinSet<Option<Database>>,
+    idle: Vec<Database>,
+    bookmark: Option<String>,
+    /// The number of consecutive calls that have failed.
+    outages: u32,
+}
+
+/// When to call `inbox_take` again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NextTake {
+    Now,
+    /// After this time, or when a job ends.
+    After(Duration),
+    /// When no other handler is running.
+    Alone,
+    /// When the job that runs alone has ended.
+    AfterJobs,
+}
+
+impl<C: Connect, H: Handle> Dispatcher<C, H> {
+    pub(in crate::consumer) fn new(shared: Arc<Shared<C, H>>) -> Self {
+        Self { shared, jobs: JoinSet::new(), idle: Vec::new(), bookmark: None, outages: 0 }
+    }
+
+    /// Runs until the consumer is asked to stop and the jobs have ended.
+    pub(in crate::consumer) async fn run(mut self) {
+        let shared = Arc::clone(&self.shared);
+        let mut next = NextTake::Now;
+        loop {
+            let alone = next == NextTake::Alone;
+            // The turn comes first, because a message that is taken and not claimed is soon offered again.
+            let turn = select! {
+                biased;
+                () = shared.stop_requested() => break,
+                turn = async { self.wait(next).await; shared.turn(alone).await } => turn,
+            };
+            // A take may already have committed, so a shutdown gives it some time.
+            let taken = select! {
+                taken = Box::pin(self.take(alone)) => taken,
+                () = shared.stopped_for(CANCEL_LIMIT) => break,
+            };
+            let started = taken.and_then(|row| {
+                Ok(match row.try_get("verdict")? {
+                    "retry" => {
+                        let job = Job::new(Arc::clone(&shared), &row, alone, turn, self.idle.pop())?;
+                        self.jobs.spawn(job.run());
+                        if alone { NextTake::AfterJobs } else { NextTake::Now }
+                    }
+                    "idle" => NextTake::After(POLL_INTERVAL),
+                    "again" | "slow" => NextTake::Now,
+                    "alone" => NextTake::Alone,
+                    other => return Err(Error::Unknown(other.to_owned()).into()),
+                })
+            });
+            shared
+                .health
+                .set_retries(started.as_ref().err().map(|error| Problem::database(&**error)).as_ref());
+            self.outages = if started.is_ok() { 0 } else { self.outages.saturating_add(1) };
+            next = started.unwrap_or_else(|_| NextTake::After(OUTAGE.delay(self.outages)));
+        }
+        self.wait_for_jobs(0).await;
+    }
+
+    /// Waits until the next take is due and a worker is free.
+    async fn wait(&mut self, next: NextTake) {
+        match next {
+            NextTake::Now => {}
+            NextTake::After(pause) => select! {
+                Some(ended) = self.jobs.join_next() => self.on_job_end(ended),
+                () = sleep(pause) => self.idle.truncate(1),
+            },
+            NextTake::Alone | NextTake::AfterJobs => self.wait_for_jobs(0).await,
+        }
+        while let Some(ended) = self.jobs.try_join_next() {
+            self.on_job_end(ended);
+        }
+        self.wait_for_jobs(self.shared.settings.workers - 1).await;
+    }
+
+    /// Waits until at most `remaining` jobs are running.
+    async fn wait_for_jobs(&mut self, remaining: usize) {
+        while self.jobs.len() > remaining
+            && let Some(ended) = self.jobs.join_next().await
+        {
+            self.on_job_end(ended);
+        }
+    }
+
+    fn on_job_end(&mut self, ended: Result<Option<Database>, JoinError>) {
+        match ended {
+            Ok(database) => self.idle.extend(database),
+            // The message is offered again, as after a crash.
+            Err(error) => tracing::error!("the retry of a deferred message was aborted: {error}"),
+        }
+    }
+
+    /// Calls `inbox_take`, and sends the heartbeat that the verdict `slow` asks for.
+    async fn take(&mut self, alone: bool) -> Result<Row, BoxError> {
+        let shared = &self.shared;
+        self.idle.retain(|database| !database.client.is_closed());
+        let mut database = shared.take_database(&mut self.idle.pop()).await?;
+        let parameters: &Parameters<'_> = &[
+            (&shared.inbox.consumer(), Type::TEXT),
+            (&shared.settings.queue, Type::TEXT),
+            (&alone, Type::BOOL),
+            (&self.bookmark, Type::TEXT),
+        ];
+        let call = database.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters);
+        let row = timeout(REQUEST_TIMEOUT, call).await?.map_err(Error::from)?;
+        self.bookmark = row.try_get("bookmark")?;
+        let mut idle = Some(database);
+        if row.try_get::<_, &str>("verdict")? == "slow" {
+            timeout(REQUEST_TIMEOUT, shared.heartbeat(&mut idle)).await??;
+        }
+        self.idle.extend(idle);
+        Ok(row)
+    }
+}

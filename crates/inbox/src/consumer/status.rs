@@ -1,0 +1,165 @@
+//! Whether the consumer is able to handle messages, for the application's readiness probe.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::connect::describe;
+use super::counters::ConsumerMetrics;
+
+/// A view of a consumer's [`Status`], from [`Consumer::health`](super::Consumer::health). It can be cloned and sent
+/// to other threads.
+#[derive(Clone, Debug)]
+pub struct Health {
+    state: Arc<Mutex<State>>,
+    metrics: Arc<ConsumerMetrics>,
+}
+
+/// Whether a consumer is subscribed and able to handle messages, and if not, why.
+///
+/// It is displayed as `ready` or as `REASON: DETAIL`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Status(Option<Problem>);
+
+/// Why a consumer is not ready.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum NotReady {
+    /// It has not subscribed yet.
+    Starting,
+    /// It cannot reach the broker or subscribe to the queue.
+    Broker,
+    /// It cannot reach the database or use the inbox.
+    Database,
+    /// It cannot publish a message to the parking queue.
+    Parking,
+    /// Its deferred messages have reached their limit.
+    Full,
+    /// It has been asked to stop.
+    Stopped,
+}
+
+/// Something that keeps the consumer from handling messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Problem {
+    pub(super) reason: NotReady,
+    pub(super) detail: String,
+}
+
+#[derive(Debug)]
+struct State {
+    stopped: bool,
+    deliveries: Option<Problem>,
+    retries: Option<Problem>,
+}
+
+impl Problem {
+    pub(super) fn new(reason: NotReady, detail: impl Into<String>) -> Self {
+        Self { reason, detail: detail.into() }
+    }
+
+    pub(super) fn database(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self::new(NotReady::Database, describe(error))
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.reason == NotReady::Full
+    }
+}
+
+impl Health {
+    pub(super) fn new(metrics: Arc<ConsumerMetrics>) -> Self {
+        let starting = Problem::new(NotReady::Starting, "the consumer has not subscribed yet");
+        let state = State { stopped: false, deliveries: Some(starting), retries: None };
+        Self { state: Arc::new(Mutex::new(state)), metrics }
+    }
+
+    /// Returns the current status. This performs no I/O.
+    pub fn status(&self) -> Status {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).status()
+    }
+
+    /// Sets what keeps the consumer from handling the broker's deliveries.
+    pub(super) fn set_deliveries(&self, problem: Option<&Problem>) {
+        let previous = self.update(|state| std::mem::replace(&mut state.deliveries, problem.cloned()));
+        if let Some(full) = problem.filter(|problem| problem.is_full() && previous.as_ref() != Some(problem))
+        {
+            tracing::warn!("{}", full.detail);
+        }
+    }
+
+    /// Sets what keeps the consumer from retrying deferred messages, and logs it if it is new.
+    pub(super) fn set_retries(&self, problem: Option<&Problem>) {
+        let previous = self.update(|state| std::mem::replace(&mut state.retries, problem.cloned()));
+        if let Some(new) = problem.filter(|_| previous.as_ref() != problem) {
+            tracing::warn!("cannot retry deferred messages: {}", new.detail);
+        }
+    }
+
+    pub(super) fn set_stopped(&self) {
+        self.update(|state| state.stopped = true);
+    }
+
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut state);
+        self.metrics.connected(state.status().is_ready());
+        result
+    }
+}
+
+impl State {
+    fn status(&self) -> Status {
+        Status(if self.stopped {
+            Some(Problem::new(NotReady::Stopped, "the consumer has been asked to stop"))
+        } else {
+            self.deliveries.as_ref().or(self.retries.as_ref()).cloned()
+        })
+    }
+}
+
+impl Status {
+    /// Whether the consumer is subscribed and able to handle messages. The standby of a single active consumer is
+    /// ready, and so is a consumer whose handler fails.
+    pub fn is_ready(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Why the consumer is not ready, or `None` if it is.
+    pub fn reason(&self) -> Option<NotReady> {
+        self.0.as_ref().map(|problem| problem.reason)
+    }
+
+    /// An explanation of the reason, usually with the server's message. It is empty if the consumer is ready.
+    pub fn detail(&self) -> &str {
+        self.0.as_ref().map_or("", |problem| &problem.detail)
+    }
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            None => f.write_str("ready"),
+            Some(Problem { reason, detail }) => write!(f, "{reason}: {detail}"),
+        }
+    }
+}
+
+impl NotReady {
+    /// The reason's name, such as `broker`. The libraries for other languages use the same.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Broker => "broker",
+            Self::Database => "database",
+            Self::Parking => "parking",
+            Self::Full => "full",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}

@@ -1,0 +1,52 @@
+//! Recording a failure keeps the first message of an aggregate from becoming stale.
+
+use anyhow::Result;
+use postrider_inbox::{Inbox, Message, Verdict};
+
+use super::fixture::{TestEnv, TestHandler, sequenced};
+
+/// Returns the verdicts for the numbers 6 and 5 of an aggregate, without committing anything.
+async fn verdicts(env: &mut TestEnv, inbox: &Inbox, aggregate: &str) -> Result<Vec<Verdict>> {
+    let transaction = env.sql.transaction().await?;
+    let sixth = inbox.claim(&transaction, Message::new("E-6").sequence(aggregate, 6)).await?;
+    let fifth = inbox.claim(&transaction, Message::new("E-5").sequence(aggregate, 5)).await?;
+    Ok(vec![sixth, fifth])
+}
+
+#[tokio::test]
+async fn the_helpers_set_the_baseline_unless_it_is_fixed() -> Result<()> {
+    let mut env = TestEnv::without_parking("helper baseline").await?;
+    let failed = |aggregate| Message::new("E-5").sequence(aggregate, 5);
+    let (inbox, strict) = (Inbox::new("worker"), Inbox::new("strict").start_at_one());
+    inbox.record_failure(&env.sql, failed("a"), "no paper").await?;
+    assert_eq!(verdicts(&mut env, &inbox, "a").await?, [Verdict::Early, Verdict::Process]);
+    strict.record_failure(&env.sql, failed("a"), "no paper").await?;
+    assert_eq!(verdicts(&mut env, &strict, "a").await?, [Verdict::Early, Verdict::Early]);
+    assert!(inbox.record_failure(&env.sql, failed("\0"), "no paper").await?.is_some());
+
+    #[cfg(feature = "sqlx")]
+    let mut connection = <sqlx::PgConnection as sqlx::Connection>::connect(&env.urls.database).await?;
+    #[cfg(feature = "sqlx")]
+    {
+        inbox.record_failure_sqlx(&mut connection, failed("b"), "no paper").await?;
+        assert_eq!(verdicts(&mut env, &inbox, "b").await?, [Verdict::Early, Verdict::Process]);
+    }
+
+    env.sql.batch_execute("drop function postrider.inbox_set_baseline").await?;
+    assert!(inbox.record_failure(&env.sql, failed("c"), "no paper").await?.is_some());
+    #[cfg(feature = "sqlx")]
+    assert!(inbox.record_failure_sqlx(&mut connection, failed("c"), "no paper").await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_loop_parks_with_an_inbox_that_cannot_set_a_baseline() -> Result<()> {
+    let mut env = TestEnv::new("old baseline").await?;
+    env.settings.check_sequence = true;
+    env.sql.batch_execute("drop function postrider.inbox_set_baseline").await?;
+    env.publish(vec![sequenced("o", 1, "poison")]).await?;
+    let _running = env.run(TestHandler::default());
+    assert_eq!(env.parked().await?.message_id(), "o-1");
+    assert_eq!(env.number("select count(*) from postrider.inbox where status = 'failed'").await?, 1);
+    Ok(())
+}
