@@ -24,7 +24,7 @@ use testenv::install::versions::{self, Versions};
 
 use checks::{audit, fuzz, mutants, semver, tidy};
 use generate::{corpus, dashboard, picture};
-use scenarios::{alerts, chaos, failover, interop, logins, model};
+use scenarios::{alerts, chaos, failover, interop, logins, model, shop};
 
 /// Development commands for Postrider
 #[derive(Parser)]
@@ -49,6 +49,8 @@ struct Consent {
 enum Task {
     /// Run the relay on private servers, kill it halfway, and check what was delivered
     Demo(demo::Arguments),
+    /// Run the example shop on private servers, take its card service down, and check every order
+    Shop(Consent),
     /// Run the tests
     Test(test::Arguments),
     /// Run both test tiers without prompts (the same as `test --all --yes`)
@@ -121,6 +123,7 @@ async fn run(cli: Cli) -> Result<ExitCode> {
     let root = &workspace::root()?;
     match cli.task {
         Task::Demo(arguments) => demo::run(root, arguments).await?,
+        Task::Shop(Consent { yes }) => shop::run(root, yes).await?,
         Task::Test(arguments) => return test::run(root, arguments).await,
         Task::Ci => return test::run(root, test::Arguments::ci()).await,
         Task::Install(Consent { yes }) => _ = install::servers_and_languages(yes)?,

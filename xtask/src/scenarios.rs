@@ -6,3 +6,4 @@ pub(crate) mod failover;
 pub(crate) mod interop;
 pub(crate) mod logins;
 pub(crate) mod model;
+pub(crate) mod shop;

@@ -10,7 +10,7 @@ use testenv::{install, process};
 use super::libtest;
 use super::report::Report;
 use crate::checks::{semver, tidy};
-use crate::scenarios::interop;
+use crate::scenarios::{interop, shop};
 use crate::{bench, workspace};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,6 +19,7 @@ pub(super) enum Check {
     Format,
     Workflows,
     Interop,
+    Shop,
     Clippy,
     Rustdoc,
     Semver,
@@ -28,11 +29,12 @@ pub(super) enum Check {
 
 impl Check {
     /// All checks in the order in which they run, with the quick ones first.
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 10] = [
         Self::Tidy,
         Self::Format,
         Self::Workflows,
         Self::Interop,
+        Self::Shop,
         Self::Clippy,
         Self::Rustdoc,
         Self::Semver,
@@ -46,6 +48,7 @@ impl Check {
             Self::Format => "check/rustfmt",
             Self::Workflows => "check/actionlint",
             Self::Interop => "check/interop",
+            Self::Shop => "check/shop",
             Self::Clippy => "check/clippy",
             Self::Rustdoc => "check/rustdoc",
             Self::Semver => "check/semver",
@@ -75,6 +78,7 @@ impl Check {
                 process::run(Command::new(actionlint).current_dir(root))
             }
             Self::Interop => interop::smoke(root).await,
+            Self::Shop => shop::check(root, &workspace::relay_binary()?).await,
             Self::Clippy => process::run(&mut cargo(
                 "clippy --quiet --workspace --all-features --all-targets --keep-going -- -D warnings",
             )),

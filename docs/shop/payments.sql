@@ -1,0 +1,5 @@
+create table payments (
+    order_id text primary key,
+    cents    bigint not null,
+    status   text not null check (status in ('paid', 'declined', 'refunded'))
+);
