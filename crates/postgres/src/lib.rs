@@ -45,6 +45,8 @@ pub use doctor::takeover::check_takeover;
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
 #[doc(hidden)]
+pub use operator::deferred;
+#[doc(hidden)]
 pub use operator::events::{EventFilter, OutboxRow};
 pub use operator::filter::Filter;
 #[doc(hidden)]

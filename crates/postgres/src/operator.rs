@@ -1,6 +1,7 @@
 //! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`, and test events.
 
 pub(crate) mod canary;
+pub mod deferred;
 pub(crate) mod erase;
 pub(crate) mod events;
 pub(crate) mod filter;

@@ -21,7 +21,7 @@ use clap_complete::Shell;
 use postrider_postgres::{AdvanceTo, SlotOptions};
 
 pub(crate) use events::{Erase, EventFilter, Find};
-pub(crate) use inbox::{Inbox, MessageKey};
+pub(crate) use inbox::{Inbox, MessageSelection};
 pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
 pub(crate) use quarantine::{ListArgs, Quarantine, RequestArgs, Scheduled};
@@ -92,7 +92,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         output: Output,
     },
-    /// Inspect and maintain the inbox table in a consumer's database
+    /// Inspect and maintain the inbox and the deferred messages in a consumer's database
     #[command(subcommand)]
     Inbox(Inbox),
     /// Inspect, retry or discard messages in a consumer's parking queue
@@ -353,6 +353,10 @@ mod tests {
             "inbox show --consumer w --id E-42 --source shop --json",
             "inbox retry --consumer w --id E-42 --source=",
             "inbox discard --consumer w --id E-42 --source= --yes",
+            "inbox list --aggregate order/1 --aggregate order/2",
+            "inbox show --consumer w --aggregate order/1 --aggregate order/2 --payload",
+            "inbox retry --consumer w --all",
+            "inbox discard --consumer w --number 7 --yes",
             "inbox prune --older-than 30d --yes",
             "inbox prune --failed --older-than 30d --consumer w --dry-run",
             "parked list --queue q --id a --id b --limit 5 --json",
@@ -426,6 +430,9 @@ mod tests {
             "inbox retry --consumer w --id=",
             "inbox discard --consumer w --id=",
             "inbox discard --id a --yes",
+            "inbox discard --consumer w --yes",
+            "inbox discard --consumer w --id a --all --yes",
+            "inbox retry --consumer w --aggregate order",
             "inbox prune --older-than 30d --consumer=",
             "inbox prune --older-than 30d --dry-run --yes",
             "parked list --queue=",

@@ -56,7 +56,7 @@ pub async fn published_tables(
         Some((target, Source::Polling)) => {
             (Component::Polling(target), "`postrider sql schema`, `coverage` and `polling`")
         }
-        None => (Component::Inbox, "`postrider sql inbox`"),
+        None => (Component::Inbox, "`postrider sql inbox` and `inbox_deferred`"),
     };
     if publications.is_empty() || !admin.plan(component).await?.iter().any(Planned::adds_columns) {
         return Ok(None);

@@ -28,7 +28,14 @@ const EXAMPLES: [(&str, &[&str]); 17] = [
         ],
     ),
     ("recover", &["recover --dry-run"]),
-    ("inbox", &["inbox list --consumer billing", "inbox prune --older-than 30d --yes"]),
+    (
+        "inbox",
+        &[
+            "inbox list --consumer billing",
+            "inbox retry --consumer billing --aggregate order/42",
+            "inbox prune --older-than 30d --yes",
+        ],
+    ),
     ("parked", &["parked list --queue billing.parked", "parked retry --queue billing.parked --all"]),
     ("queue", &["queue declare billing --bind 'order.*'"]),
     ("prune", &["prune --older-than 7d --dry-run"]),

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
+use postrider_relay::AggregateKey;
 
 use super::{Output, non_empty};
 use crate::config::age::age;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inbox {
-    /// List messages that failed, are being processed, or need reconciliation
+    /// List messages that are deferred, failed, are being processed, or need reconciliation
     List {
         /// Only list this consumer's messages
         #[arg(long, value_name = "NAME", value_parser = non_empty())]
@@ -17,40 +18,46 @@ pub(crate) enum Inbox {
         /// Only list messages with this id
         #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
         id: Option<String>,
+        /// Only list the deferred messages of this aggregate, such as order/42 (repeatable)
+        #[arg(long, value_name = "TYPE/ID")]
+        aggregate: Vec<AggregateKey>,
         /// Include completed messages
         #[arg(long)]
         all_states: bool,
-        /// The maximum number of rows to list, oldest first
+        /// The maximum number of rows to list: stopped messages, and then the oldest
         #[arg(long, value_name = "ROWS", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         output: Output,
     },
-    /// Show all stored details of one message
+    /// Show all stored details of a message, or of several deferred messages
     Show {
         #[command(flatten)]
-        key: MessageKey,
+        messages: MessageSelection,
         /// The message source, needed if several sources used this id
         #[arg(long, value_name = "SOURCE")]
         source: Option<String>,
+        /// Print the payload of a deferred message as well
+        #[arg(long)]
+        payload: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Reset a failed or unreconciled message so that its next delivery is processed
+    /// Retry deferred messages now, or reset a failed or unreconciled message so that its next delivery is processed
     Retry {
         #[command(flatten)]
-        key: MessageKey,
-        /// The message source, if the consumer sets one
-        #[arg(long, value_name = "SOURCE", default_value = "")]
-        source: String,
+        messages: MessageSelection,
+        /// The message source, needed with --id if the consumer sets one
+        #[arg(long, value_name = "SOURCE")]
+        source: Option<String>,
     },
-    /// Delete the row of a failed or unreconciled message that will not be delivered again
+    /// Give up deferred messages, or delete the row of a failed or unreconciled message that will not be delivered again
     Discard {
         #[command(flatten)]
-        key: MessageKey,
-        /// The message source, if the consumer sets one
-        #[arg(long, value_name = "SOURCE", default_value = "")]
-        source: String,
+        messages: MessageSelection,
+        /// The message source, needed with --id if the consumer sets one
+        #[arg(long, value_name = "SOURCE")]
+        source: Option<String>,
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,
@@ -75,13 +82,23 @@ pub(crate) enum Inbox {
     },
 }
 
-/// Identifies a message in the inbox, together with its source.
+/// Selects a row of the inbox or deferred messages, together with their source.
 #[derive(Debug, Args)]
-pub(crate) struct MessageKey {
+#[command(group(ArgGroup::new("messages").required(true).args(["id", "aggregate", "number", "all"])))]
+pub(crate) struct MessageSelection {
     /// The consumer name
     #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) consumer: String,
-    /// The message id
+    /// Select the message with this id
     #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
-    pub(crate) id: String,
+    pub(crate) id: Option<String>,
+    /// Select the deferred messages of this aggregate, such as order/42 (repeatable)
+    #[arg(long, value_name = "TYPE/ID")]
+    pub(crate) aggregate: Vec<AggregateKey>,
+    /// Select the deferred message with this number, such as a mismatch or a message without an id
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i64).range(1..))]
+    pub(crate) number: Option<i64>,
+    /// Select all deferred messages of the consumer
+    #[arg(long)]
+    all: bool,
 }

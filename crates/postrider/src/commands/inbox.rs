@@ -1,168 +1,131 @@
-//! `postrider inbox`: inspects and maintains the inbox table in a consumer's database.
+//! `postrider inbox`: inspects and maintains the inbox and the deferred messages in a consumer's database.
+
+mod deferred;
+mod list;
+mod rows;
+mod show_deferred;
 
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, InboxFilter, InboxRecord, InboxRow, Prunable};
+use postrider_postgres::deferred::{PAGE, Selection, oldest_first};
+use postrider_postgres::{Admin, Error, InboxFilter, InboxRecord, Prunable};
 
-use super::unconfirmed;
-use crate::cli::{Inbox, MessageKey};
+use crate::cli::{Inbox, MessageSelection};
 use crate::config::{Config, build};
-use crate::output::table::{count, escape, escape_or_dash, or_dash, print_table, properties};
-use crate::output::{print, print_json};
-
-const HEADER: [&str; 7] = ["consumer", "source", "id", "status", "attempts", "received", "error"];
+use crate::output::notice;
 
 /// The usual cause is that `postgres.url` still points to the producer's database.
 pub(super) const NO_INBOX: &str = "find an inbox in this database: set postgres.url to the consumer's database, or create the inbox with \
      `postrider init --inbox`";
 
+/// What the arguments of `show`, `retry` or `discard` refer to.
+enum Target {
+    /// A row of the inbox table.
+    Row(Box<InboxRecord>),
+    /// One deferred message, which was named by its id or number.
+    One(Selection),
+    /// The deferred messages of some aggregates, or all of them.
+    Many(Selection),
+}
+
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = Admin::connect(&build::server(config)?.allow_pooler()).await?;
+    let admin = &Admin::connect(&build::server(config)?.allow_pooler()).await?;
     if !admin.has_inbox().await? {
         bail!(NO_INBOX);
     }
     match command {
-        Inbox::List { consumer, id, all_states, limit, output } => {
+        Inbox::List { consumer, id, aggregate, all_states, limit, output } => {
             let filter =
                 InboxFilter { consumer: consumer.clone(), message_id: id.clone(), completed: *all_states };
-            let rows = admin.inbox_rows(&filter, *limit).await?;
-            if output.json {
-                return print_json(&rows);
-            }
-            print_table(&HEADER, rows.iter().map(cells))?;
+            list::list(admin, &filter, aggregate, *limit, output.json).await
         }
-        Inbox::Show { key: MessageKey { consumer, id }, source, output } => {
-            let records = admin.inbox_records(consumer, id, source.as_deref()).await?;
-            let record = single(&records)?;
-            if output.json {
-                return print_json(record);
+        Inbox::Show { messages, source, payload, output } => {
+            match resolve(admin, messages, source.as_deref()).await? {
+                Target::Row(record) => rows::show(&record, *payload, output.json),
+                Target::One(selection) => show_deferred::one(admin, &selection, *payload, output.json).await,
+                Target::Many(selection) => show_deferred::many(admin, selection, *payload, output.json).await,
             }
-            print(&format_record(record))?;
         }
-        Inbox::Retry { key: MessageKey { consumer, id }, source } => {
-            if !admin.inbox_retry(consumer, source, id).await? {
-                bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
+        Inbox::Retry { messages, source } => {
+            match resolve(admin, messages, source_to_change(messages, source.as_deref())).await? {
+                Target::Row(record) => rows::retry(admin, &record.row).await,
+                Target::One(selection) => deferred::retry(admin, selection, true).await,
+                Target::Many(selection) => deferred::retry(admin, selection, false).await,
             }
-            print("the message will be processed on its next delivery\n")?;
         }
-        Inbox::Discard { key: MessageKey { consumer, id }, source, yes } => {
-            let records = admin.inbox_records(consumer, id, Some(source)).await?;
-            return discard(&admin, single(&records)?, *yes).await;
+        Inbox::Discard { messages, source, yes } => {
+            match resolve(admin, messages, source_to_change(messages, source.as_deref())).await? {
+                Target::Row(record) => rows::discard(admin, &record, *yes).await,
+                Target::One(selection) | Target::Many(selection) => {
+                    deferred::discard(admin, selection, *yes).await
+                }
+            }
         }
         Inbox::Prune { older_than, consumer, failed, dry_run, yes } => {
-            let rows = Prunable { older_than: *older_than, consumer: consumer.clone(), failed: *failed };
-            return prune(&admin, &rows, *dry_run, *yes).await;
+            let prunable = Prunable { older_than: *older_than, consumer: consumer.clone(), failed: *failed };
+            rows::prune(admin, &prunable, *dry_run, *yes).await
         }
     }
-    Ok(ExitCode::SUCCESS)
 }
 
-/// Deletes the row of a failed or unreconciled message.
-async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> anyhow::Result<ExitCode> {
-    let row = &record.row;
-    match row.status.as_str() {
-        "completed" => bail!(
-            "discard a completed row: it protects from duplicates; use `postrider inbox prune` to delete \
-             old rows"
-        ),
-        "processing" => bail!(
-            "discard a message that a worker has leased until {}: try again after the lease expires or the \
-             attempt fails",
-            or_dash(record.lease_until.as_deref())
-        ),
-        _ => {}
-    }
-    if !yes {
-        let lost = match row.status.as_str() {
-            "reconcile" => "the record that its external effect may already have happened",
-            _ => "its failure history",
-        };
-        return Ok(unconfirmed(&format!(
-            "the row of message {} of consumer {} ({}, {}, last error: {}) would be \
-             lost, including {lost}; a later delivery would count as new; nothing was deleted, add --yes \
-             to confirm",
-            escape(&row.message_id),
-            escape(&row.consumer),
-            row.status,
-            count(row.attempts.try_into().unwrap_or_default(), "attempt"),
-            escape_or_dash(row.last_error.as_deref())
-        )));
-    }
-    if !admin.inbox_discard(&row.consumer, &row.source, &row.message_id).await? {
-        bail!("discard the row: it changed concurrently; see `postrider inbox show`");
-    }
-    print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
-    Ok(ExitCode::SUCCESS)
+/// A command that changes a message by its id does not guess the source.
+fn source_to_change<'a>(messages: &MessageSelection, source: Option<&'a str>) -> Option<&'a str> {
+    source.or(messages.id.as_ref().map(|_| ""))
 }
 
-async fn prune(admin: &Admin, rows: &Prunable, dry_run: bool, yes: bool) -> anyhow::Result<ExitCode> {
-    let kind = if rows.failed { "failed row" } else { "completed row" };
-    if dry_run {
-        print(&format!("would delete {}\n", count(admin.inbox_prunable(rows).await?, kind)))?;
-        return Ok(ExitCode::SUCCESS);
+async fn resolve(admin: &Admin, messages: &MessageSelection, source: Option<&str>) -> anyhow::Result<Target> {
+    let selection = Selection {
+        consumer: Some(messages.consumer.clone()),
+        source: source.map(str::to_owned),
+        message_id: messages.id.clone(),
+        aggregates: messages.aggregate.clone(),
+        ..Selection::default()
+    };
+    match (&messages.id, messages.number) {
+        (Some(id), _) => {
+            let records = admin.inbox_records(&messages.consumer, id, source).await?;
+            resolve_id(admin, records, selection).await
+        }
+        (None, Some(number)) => Ok(Target::One(Selection { numbers: number..=number, ..selection })),
+        (None, None) => Ok(Target::Many(selection)),
     }
-    if !yes {
-        let lost = if rows.failed {
-            "deleting a failed row resets the message's attempt count"
-        } else {
-            "after its row is deleted, a redelivered message is processed again"
-        };
-        return Ok(unconfirmed(&format!(
-            "{lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
-        )));
-    }
-    let mut total = 0;
-    while let pruned @ 1.. = admin.inbox_prune(rows).await? {
-        total += pruned;
-    }
-    print(&format!("deleted {}\n", count(total, kind)))?;
-    Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the only record, or an error that explains how to select one.
-fn single(records: &[InboxRecord]) -> anyhow::Result<&InboxRecord> {
-    match records {
-        [] => bail!("find such a message: see `postrider inbox list --all-states`"),
-        [record] => Ok(record),
-        several => {
-            let sources = several.iter().map(|record| format!("{:?}", record.row.source)).collect::<Vec<_>>();
+/// An id names a deferred message, or else one of the inbox's `records`. It never names a mismatch, because that has
+/// the id of another message.
+async fn resolve_id(
+    admin: &Admin,
+    mut records: Vec<InboxRecord>,
+    selection: Selection,
+) -> anyhow::Result<Target> {
+    let stored = match oldest_first(admin, &selection, None, PAGE).await {
+        // A role that has grants only on the inbox table can still work with its rows.
+        Err(Error::Stop(problem)) if !records.is_empty() => {
+            notice(&format!("a deferred message may also have this id: failed to {problem}"));
+            Vec::new()
+        }
+        result => result?,
+    };
+    let (messages, mismatches): (Vec<_>, Vec<_>) = stored.iter().partition(|message| message.can_be_retried);
+    for mismatch in mismatches {
+        notice(&format!("a mismatch with this id is stored: select it with --number {}", mismatch.number));
+    }
+    records.retain(|record| messages.iter().all(|message| message.row.source != record.row.source));
+    match (&messages[..], records.len()) {
+        ([], 0) => bail!("find such a message: see `postrider inbox list --all-states`"),
+        ([], 1) => Ok(Target::Row(Box::new(records.remove(0)))),
+        ([message], 0) => {
+            Ok(Target::One(Selection { numbers: message.number..=message.number, ..selection }))
+        }
+        _ => {
+            let rows =
+                records.iter().map(|record| &record.row).chain(messages.iter().map(|message| &message.row));
+            let sources: Vec<_> = rows.map(|row| format!("{:?}", row.source)).collect();
             bail!(
                 "choose between several messages with this id: give --source with one of {}",
                 sources.join(", ")
             )
         }
     }
-}
-
-/// Formats a record with one field per line.
-fn format_record(InboxRecord { row, content_sha256, lease_until, fence }: &InboxRecord) -> String {
-    let lines = [
-        ("consumer", escape(&row.consumer)),
-        ("source", escape(&row.source)),
-        ("id", escape(&row.message_id)),
-        ("status", row.status.clone()),
-        ("attempts", row.attempts.to_string()),
-        ("received", row.received_at.clone()),
-        ("completed", escape_or_dash(row.completed_at.as_deref())),
-        ("content sha256", escape_or_dash(content_sha256.as_deref())),
-        ("lease owner", escape_or_dash(row.lease_owner.as_deref())),
-        ("lease until", escape_or_dash(lease_until.as_deref())),
-        ("fence", fence.to_string()),
-        ("outcome", escape_or_dash(row.outcome.as_deref())),
-        ("last error", escape_or_dash(row.last_error.as_deref())),
-    ];
-    properties(&lines)
-}
-
-fn cells(row: &InboxRow) -> Vec<String> {
-    vec![
-        escape(&row.consumer),
-        escape(&row.source),
-        escape(&row.message_id),
-        row.status.clone(),
-        row.attempts.to_string(),
-        row.received_at.clone(),
-        escape_or_dash(row.last_error.as_deref()),
-    ]
 }

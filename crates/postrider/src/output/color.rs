@@ -42,12 +42,13 @@ impl Color {
 pub(crate) fn state(text: &str) -> String {
     const HEALTHY: [&str; 8] =
         ["ready", "ok", "delivered", "completed", "done", "reserved", "empty", "discarded"];
-    const WAITING: [&str; 13] = [
+    const WAITING: [&str; 14] = [
         "pending",
         "waiting",
         "unknown",
         "warning",
         "retried",
+        "retrying",
         "unrouted",
         "released",
         "extended",
@@ -57,8 +58,18 @@ pub(crate) fn state(text: &str) -> String {
         "blocked",
         "in_progress",
     ];
-    const FAILED: [&str; 9] =
-        ["error", "held", "quarantined", "parked", "parked_again", "lost", "unreserved", "failed", "down"];
+    const FAILED: [&str; 10] = [
+        "error",
+        "held",
+        "quarantined",
+        "parked",
+        "parked_again",
+        "lost",
+        "unreserved",
+        "failed",
+        "down",
+        "stopped",
+    ];
     let (words, not_ready) = match text.strip_prefix("not ready: ") {
         Some(reason) => (reason, true),
         None => (text, false),

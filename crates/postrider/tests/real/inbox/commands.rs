@@ -91,7 +91,11 @@ async fn inbox_rows_can_be_listed_retried_and_pruned() -> Result<()> {
 
     let listed = call(&program, "inbox list", 0).await?.stdout;
     let rows: Vec<Vec<&str>> = listed.lines().map(|line| line.split('\t').collect()).collect();
-    ensure!(rows[0] == ["consumer", "source", "id", "status", "attempts", "received", "error"], "{listed}");
+    ensure!(
+        rows[0]
+            == ["consumer", "source", "id", "status", "attempts", "received", "error", "aggregate", "number"],
+        "{listed}"
+    );
     let short: Vec<_> = rows[1..].iter().map(|row| (row[2], row[3], row[4], row[6])).collect();
     let expected = [
         ("E-1", "failed", "2", "no\\tpaper"),

@@ -1,6 +1,7 @@
 //! The relay together with the inbox, and the `postrider inbox` and `postrider parked` commands.
 
 mod commands;
+mod deferred;
 mod end_to_end;
 mod fixture;
 mod parked_interruptions;
