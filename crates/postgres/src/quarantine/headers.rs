@@ -18,7 +18,7 @@ type Table = Vec<(Arc<str>, HeaderValue)>;
 const INT: &str = "event_version";
 
 /// The headers that the relay adds to a replayed event.
-const REPLAY: [&str; 2] = ["postrider_replay", "postrider_routing_key"];
+const REPLAY: [&str; 3] = ["postrider_replay", "postrider_exchange", "postrider_routing_key"];
 
 /// The key that preserves message properties which their text columns cannot represent.
 const TEXTS: &str = "postrider_texts";

@@ -60,9 +60,9 @@ pub(crate) struct Selection {
     /// Select the message with this id (repeatable)
     #[arg(long, value_name = "MESSAGE_ID", value_parser = non_empty())]
     pub(crate) id: Vec<String>,
-    /// The maximum number of messages to read from the head of the queue
-    #[arg(long, value_name = "MESSAGES", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
-    pub(crate) limit: u16,
+    /// The maximum number of messages to read from the head of the queue. The default is 100, or the whole queue with --all
+    #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub(crate) limit: Option<u16>,
 }
 
 /// Arguments of the commands that remove messages from the queue.
@@ -72,7 +72,7 @@ pub(crate) struct ActionArgs {
     selection: Selection,
     /// Select all messages
     #[arg(long, conflicts_with = "id")]
-    all: bool,
+    pub(crate) all: bool,
     #[command(flatten)]
     pub(crate) output: Output,
 }

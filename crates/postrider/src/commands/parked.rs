@@ -8,6 +8,7 @@ mod format;
 mod interrupt;
 mod send_back;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -22,32 +23,47 @@ use format::Summary;
 use interrupt::InterruptGuard;
 use send_back::{Destination, InboxCheck, Outcome, Report};
 
+/// How many messages are read at a time unless `--limit` is given.
+const BATCH: u16 = 100;
+
 pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<ExitCode> {
     match command {
         Parked::List { selection, output } => list(&inspect(config, selection).await?.0, output.json),
         Parked::Show { payload, selection, output } => {
             let (messages, counts) = inspect(config, selection).await?;
             show(&messages, *payload, output.json)?;
-            counts.require_match(selection, ExitCode::SUCCESS)
+            counts.require_match(selection).map(|()| ExitCode::SUCCESS)
         }
         Parked::Retry { consumer, to_queue, by_exchange, args } => {
             let (selection, json) = (args.selection("retry")?, args.output.json);
             let inbox = InboxCheck::open(config, consumer.as_deref()).await?;
             let destination = Destination { to_queue: to_queue.as_deref(), by_exchange: *by_exchange };
-            let (code, counts) =
-                with_queue(config, selection, async |reader| retry(reader, &inbox, &destination, json).await)
-                    .await?;
-            counts.require_match(selection, code)
+            let (code, counts) = with_queue(config, selection, args.all, async |reader| {
+                retry(reader, &inbox, &destination, json).await
+            })
+            .await?;
+            counts.require_match(selection)?;
+            counts.require_all(args.all, code)
         }
         Parked::Discard { yes, unmarked, args } => {
             let (selection, json) = (args.selection("discard")?, args.output.json);
-            let (code, counts) = if *yes {
-                with_queue(config, selection, async |reader| discard(reader, *unmarked, json).await).await?
-            } else {
+            if !*yes {
                 let (messages, counts) = inspect(config, selection).await?;
-                (preview_discard(&messages, &selection.queue, *unmarked, json)?, counts)
-            };
-            counts.require_match(selection, code)
+                let code = preview_discard(&messages, &selection.queue, *unmarked, json)?;
+                if args.all && selection.limit.is_none() && counts.unread() > 0 {
+                    notice(&format!(
+                        "--yes also applies to the other {}",
+                        table::count(counts.unread().into(), "message")
+                    ));
+                }
+                return counts.require_match(selection).map(|()| code);
+            }
+            let (code, counts) = with_queue(config, selection, args.all, async |reader| {
+                discard(reader, *unmarked, json).await
+            })
+            .await?;
+            counts.require_match(selection)?;
+            counts.require_all(args.all, code)
         }
     }
 }
@@ -56,6 +72,7 @@ pub(crate) async fn parked(config: &Config, command: &Parked) -> anyhow::Result<
 async fn with_queue<T>(
     config: &Config,
     selection: &Selection,
+    all: bool,
     action: impl AsyncFnOnce(&mut QueueReader<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<(T, Counts)> {
     let settings = postrider_rabbitmq::Settings {
@@ -63,8 +80,11 @@ async fn with_queue<T>(
         ..build::publisher(config)?
     };
     let guard = InterruptGuard::start().context("listen for signals")?;
-    let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, selection.limit)).await?;
-    let mut reader = QueueReader { queue, selection, guard, counts: Counts::default() };
+    let limit = selection.limit.unwrap_or(BATCH);
+    let queue = Box::pin(ParkingQueue::open(&settings, &selection.queue, limit)).await?;
+    let counts = Counts { waiting: queue.waiting(), limit, ..Counts::default() };
+    let is_unlimited = all && selection.limit.is_none();
+    let mut reader = QueueReader { queue, selection, guard, counts, is_unlimited };
     let result = Box::pin(action(&mut reader)).await;
     let (read, waiting, quorum) = (reader.counts.read, reader.queue.waiting(), reader.queue.is_quorum());
     let closed = Box::pin(reader.queue.close()).await;
@@ -82,7 +102,7 @@ async fn with_queue<T>(
 
 /// Returns the selected messages, which are already back in the queue.
 async fn inspect(config: &Config, selection: &Selection) -> anyhow::Result<(Vec<ParkedMessage>, Counts)> {
-    with_queue(config, selection, async |reader| {
+    with_queue(config, selection, false, async |reader| {
         let mut messages = Vec::new();
         while let Some(message) = reader.next().await? {
             messages.push(message);
@@ -98,6 +118,8 @@ struct QueueReader<'a> {
     selection: &'a Selection,
     guard: InterruptGuard,
     counts: Counts,
+    /// Whether to read all messages that the queue had at the start. One that is parked again later is not among them.
+    is_unlimited: bool,
 }
 
 impl QueueReader<'_> {
@@ -106,30 +128,63 @@ impl QueueReader<'_> {
         if self.guard.is_interrupted() {
             return Ok(None);
         }
-        while let Some(message) = self.queue.next().await? {
+        while let Some(message) = self.read().await? {
             self.counts.read += 1;
-
             let ids = &self.selection.id;
             if ids.is_empty() || ids.iter().any(|id| message.message_id() == Some(id)) {
-                self.counts.found += 1;
+                self.counts
+                    .found_ids
+                    .extend(ids.iter().filter(|id| message.message_id() == Some(id)).cloned());
                 return Ok(Some(message));
             }
         }
         Ok(None)
     }
+
+    async fn read(&mut self) -> anyhow::Result<Option<ParkedMessage>> {
+        let message = self.queue.next().await?;
+        let count = u16::try_from(self.counts.unread()).map_or(BATCH, |unread| unread.min(BATCH));
+        // The messages that stay in the queue are held in memory, so their number is limited.
+        if message.is_some() || !self.is_unlimited || count == 0 || self.queue.kept() >= usize::from(BATCH) {
+            return Ok(message);
+        }
+        Box::pin(self.queue.read_more(count)).await?;
+        Ok(self.queue.next().await?)
+    }
 }
 
 #[derive(Default)]
 struct Counts {
+    /// The length of the queue at the start.
+    waiting: u32,
+    /// The size of the first batch.
+    limit: u16,
     read: u32,
-    found: u32,
+    found_ids: BTreeSet<String>,
 }
 
 impl Counts {
-    /// Returns `code`, or fails if no message matched.
-    fn require_match(&self, selection: &Selection, code: ExitCode) -> anyhow::Result<ExitCode> {
-        if self.found == 0 {
-            bail!("find such a message among the first {} of queue {:?}", self.read, selection.queue);
+    fn unread(&self) -> u32 {
+        self.waiting.saturating_sub(self.read)
+    }
+
+    /// Fails if the queue is empty, or if one of the ids was not found.
+    fn require_match(&self, selection: &Selection) -> anyhow::Result<()> {
+        let missing = selection.id.iter().filter(|id| !self.found_ids.contains(*id));
+        let missing: Vec<_> = missing.map(|id| format!("{id:?}")).collect();
+        if self.read == 0 || !missing.is_empty() {
+            let ids = if missing.is_empty() { String::new() } else { format!(": {}", missing.join(", ")) };
+            bail!("find such a message among the first {} of queue {:?}{ids}", self.read, selection.queue);
+        }
+        Ok(())
+    }
+
+    /// Returns `code`, or fails if `--all` has not reached the end of the queue.
+    fn require_all(&self, all: bool, code: ExitCode) -> anyhow::Result<ExitCode> {
+        // A quorum queue reports a length of 0 while its leader is slow to answer.
+        let may_have_more = self.waiting == 0 && self.read == u32::from(self.limit);
+        if all && (self.unread() > 0 || may_have_more) {
+            bail!("read the whole queue: the messages after the first {} stay in it", self.read);
         }
         Ok(code)
     }

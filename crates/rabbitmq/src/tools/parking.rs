@@ -83,6 +83,26 @@ impl ParkingQueue {
         self.quorum
     }
 
+    /// How many of the messages that `next` has returned were neither sent back nor discarded.
+    #[doc(hidden)]
+    pub fn kept(&self) -> usize {
+        self.reader.held().filter(|message| message.tag() <= self.cursor).count()
+    }
+
+    /// Reads up to `count` messages beyond the limit. Those that were read before and are still in the queue stay
+    /// hidden, so they are not returned again.
+    #[doc(hidden)]
+    pub async fn read_more(&mut self, count: u16) -> Result<(), ParkingError> {
+        self.reader.cancel().await?;
+        // Earlier acknowledgements may have caused further deliveries already.
+        let unread = self.reader.held().filter(|message| message.tag() > self.cursor).count();
+        self.reader.fetch(count.saturating_sub(u16::try_from(unread).unwrap_or(u16::MAX))).await?;
+        self.reader.cancel().await?;
+        self.refresh_on_close |= self.quorum && self.reader.held().any(|message| message.reason().is_some());
+        self.remaining = count;
+        Ok(())
+    }
+
     /// Returns the next message, or `None` at the end of the queue or at the limit.
     #[expect(clippy::unused_async, reason = "the signature is part of the public API")]
     pub async fn next(&mut self) -> Result<Option<ParkedMessage>, ParkingError> {
@@ -120,7 +140,7 @@ impl ParkingQueue {
         let (exchange, routing_key) = (short(exchange)?, short(routing_key)?);
         let options = BasicPublishOptions { mandatory: true, immediate: false };
         let sending = async {
-            let properties = message.original_properties();
+            let properties = message.properties_for(way);
             channel.basic_publish(exchange, routing_key, options, message.body(), properties).await?.await
         };
         let confirmation = timeout(limit, sending).await;

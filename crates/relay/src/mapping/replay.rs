@@ -8,7 +8,8 @@ use crate::pgoutput::{Position, Value};
 
 use super::{EventRow, Mapped, Mapping, RouteResult, UnmappableRow};
 
-/// The header with the event's own routing key, in a message that is replayed to one queue.
+/// The headers with the event's own route, in a message that is replayed to one queue.
+const EXCHANGE: &str = "postrider_exchange";
 const ROUTING_KEY: &str = "postrider_routing_key";
 
 /// The request that a replayed event comes from.
@@ -74,6 +75,7 @@ impl Mapping {
             message.headers().for_each(|(name, value)| headers.push(name, value));
             headers.push(REPLAY, self.properties.flag());
             if redirect.queue.is_some() {
+                headers.push(EXCHANGE, HeaderValue::Text(&*message.exchange));
                 headers.push(ROUTING_KEY, HeaderValue::Text(message.routing_key()));
             }
             let exchange = redirect.exchange.map_or_else(|| Arc::clone(&message.exchange), Arc::from);
@@ -89,6 +91,12 @@ impl Mapping {
     /// `replay` command uses the header to find that message.
     fn mark_unmappable(&self, mut row: UnmappableRow, redirect: Redirect<'_>) -> UnmappableRow {
         row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
+        if redirect.queue.is_some() {
+            let route =
+                [(EXCHANGE, row.draft.exchange.as_deref()), (ROUTING_KEY, row.draft.routing_key.as_deref())];
+            let headers = route.map(|(name, value)| Some((name.into(), HeaderValue::Text(value?.into()))));
+            row.draft.headers.extend(headers.into_iter().flatten());
+        }
         if let Some(exchange) = redirect.exchange {
             row.draft.exchange = Some(exchange.into());
         }
@@ -135,6 +143,23 @@ mod tests {
             (&*elsewhere.message.exchange, elsewhere.aggregate.parts()),
             ("audit", ("audit:order", "42"))
         );
+    }
+
+    #[test]
+    fn a_replay_to_a_queue_names_the_original_route_even_if_it_is_invalid() {
+        let to_queue = r#""", "queue": "billing""#;
+        let message = replay(Settings::default(), &format!(r#"{KEY}, ["payload", 114, "{{}}"]"#), to_queue)
+            .unwrap()
+            .message;
+        let invalid = format!(r#"{KEY}, ["payload", 114, "{{}}"], ["headers", 114, "[]"]"#);
+        let draft = replay(Settings::default(), &invalid, to_queue).unwrap_err().draft;
+        for (name, value) in [(EXCHANGE, "postrider"), (ROUTING_KEY, "order.placed")] {
+            assert!(
+                message.headers().any(|header| header == (name, HeaderValue::Text(value))),
+                "{message:?}"
+            );
+            assert!(draft.headers.contains(&(name.into(), HeaderValue::Text(value.into()))), "{draft:?}");
+        }
     }
 
     fn with_extra_route() -> Settings {

@@ -21,6 +21,7 @@ async fn a_replay_can_select_a_type_and_reach_one_queue() -> Result<()> {
     expect(&operator, &format!("replay --type paid --queue {name}"), 0).await?;
     let delivery = billing.wait_take(LIMIT).await?;
     assert_eq!(delivery.message_id(), ids[1]);
+    assert_eq!(delivery.headers["postrider_exchange"], Value::Text(env.name().to_owned()));
     assert_eq!(delivery.headers["postrider_routing_key"], Value::Text("order.paid".to_owned()));
     assert!(billing.take().await?.is_none());
     env.expect_empty_queue().await?;

@@ -9,11 +9,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use postrider_inbox::consumer::Event;
 use serde_json::Value as Json;
-use testenv::consumer::{QueueKind, publish};
-use testenv::{Direction, Link, Protocol};
+use testenv::consumer::{Queue, QueueKind, Value, publish};
+use testenv::relay::Program;
+use testenv::{Direction, Link, Protocol, Scope, eventually};
 
 use super::fixture::{LIMIT, ParkingConsumer, test_message};
-use crate::support::BINARY;
+use crate::support::{BINARY, expect};
 
 #[tokio::test]
 async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
@@ -109,6 +110,95 @@ async fn retry_killed_after_the_confirm_causes_only_a_duplicate() -> Result<()> 
 
 mod versioned {
     use super::*;
+
+    #[tokio::test]
+    async fn all_means_the_whole_queue_or_exit_code_1() -> Result<()> {
+        for kind in [QueueKind::Classic, QueueKind::Quorum] {
+            let scope = Scope::shared("parked all").await?;
+            let url = scope.amqp_url();
+            let program = Program::new(BINARY).set("rabbitmq.url", &url);
+            let work = Queue::declare(&url, &scope.named("q"), QueueKind::Classic, &[]).await?;
+            let parking = Queue::declare(&url, &format!("{}.parked", work.name()), kind, &[]).await?;
+            let call = async |line: &str, code| {
+                expect(&program, &format!("parked {line} --queue {}", parking.name()), code).await
+            };
+            let ids: Vec<String> = (0..215).map(|number| format!("E-{number}")).collect();
+            let mut messages: Vec<_> = ids.iter().map(|id| test_message(id)).collect();
+            // The last message does not name its queue, so it stays parked at the head while the others are sent.
+            for message in &mut messages[..214] {
+                message.headers.push(("inbox_parked_queue".to_owned(), Value::Text(work.name().to_owned())));
+            }
+            messages.rotate_right(1);
+            publish(&url, "", parking.name(), messages.clone()).await?;
+
+            let (_, stderr) = call("retry --id E-0 --id E-213", 1).await?;
+            ensure!(stderr.contains("among the first 100") && stderr.contains("\"E-213\""), "{stderr}");
+            let (sent, stderr) = call("retry --all", 1).await?;
+            ensure!(sent.lines().filter_map(|line| line.split(' ').nth(1)).eq(&ids[1..214]), "{sent}");
+            ensure!(stderr.matches("stays parked").count() == 1, "{stderr}");
+            call(&format!("retry --all --to-queue {}", work.name()), 0).await?;
+            assert_eq!((work.depth().await?, parking.left().await?), (215, 0));
+
+            publish(&url, "", parking.name(), messages).await?;
+            let (_, stderr) = call("discard --all --unmarked --yes --limit 5", 1).await?;
+            ensure!(stderr.contains("the messages after the first 5 stay"), "{stderr}");
+            let (_, stderr) = call("discard --all --unmarked", 2).await?;
+            ensure!(stderr.contains("the other 110 messages"), "{stderr}");
+            let (discarded, _) = call("discard --all --unmarked --yes", 0).await?;
+            assert_eq!((discarded.lines().count(), parking.left().await?), (210, 0));
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_message_keeps_its_original_route_however_often_it_is_sent_back() -> Result<()> {
+        let scope = Scope::shared("parked route").await?;
+        let (url, text) = (scope.amqp_url(), |text: &str| Value::Text(text.to_owned()));
+        let program = Program::new(BINARY).set("rabbitmq.url", &url);
+        let parking = Queue::declare(&url, &scope.named("p"), QueueKind::Classic, &[]).await?;
+        let work = Queue::declare(&url, &scope.named("q"), QueueKind::Classic, &[]).await?;
+        // This queue dead-letters every message at once.
+        let arguments = [
+            ("x-max-length", Value::Int(0)),
+            ("x-dead-letter-exchange", text("")),
+            ("x-dead-letter-routing-key", text(parking.name())),
+        ];
+        let failing = Queue::declare(&url, &scope.named("f"), QueueKind::Classic, &arguments).await?;
+        failing.bind(scope.name(), "#").await?;
+        let retry = async |to: &Queue| {
+            eventually("a parked message", LIMIT, async || Ok((parking.depth().await? == 1).then_some(())))
+                .await?;
+            let line = format!("parked retry --all --queue {} --to-queue {}", parking.name(), to.name());
+            expect(&program, &line, 0).await
+        };
+        let expect_route = async || {
+            retry(&work).await?;
+            let delivery = work.wait_take(LIMIT).await?;
+            assert_eq!(delivery.headers["postrider_exchange"], text(scope.name()));
+            assert_eq!(delivery.headers["postrider_routing_key"], text("order.placed"));
+            anyhow::Ok(())
+        };
+        publish(&url, scope.name(), "order.placed", vec![test_message("dead-lettered twice")]).await?;
+        retry(&failing).await?;
+        expect_route().await?;
+
+        // A loop that does not restore the route parks the message with that of its last delivery.
+        for route in [
+            &[("inbox_parked_exchange", scope.name()), ("inbox_parked_routing_key", "order.placed")][..],
+            &[
+                ("inbox_parked_exchange", ""),
+                ("inbox_parked_routing_key", failing.name()),
+                ("postrider_exchange", scope.name()),
+                ("postrider_routing_key", "order.placed"),
+            ],
+        ] {
+            let mut message = test_message("parked");
+            message.headers.extend(route.iter().map(|(name, value)| ((*name).to_owned(), text(value))));
+            publish(&url, "", parking.name(), vec![message]).await?;
+            expect_route().await?;
+        }
+        Ok(())
+    }
 
     #[tokio::test]
     async fn listing_more_often_than_the_delivery_limit_keeps_all_messages_in_order() -> Result<()> {

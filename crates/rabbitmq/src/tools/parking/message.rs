@@ -1,7 +1,8 @@
 //! A parked message and the headers that record why it was parked.
 //!
 //! Resending restores the original message. Only the headers added by parking or by the queue, and those that
-//! would route extra copies, are removed.
+//! would route extra copies, are removed. A message that is sent straight to a queue gets two headers with its original
+//! exchange and routing key.
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
@@ -21,6 +22,10 @@ const DELIVERIES: &str = "x-delivery-count";
 const ACQUISITIONS: &str = "x-acquired-count";
 /// Stores the `user_id` property of a refreshed message, which the broker accepts only from that user.
 const USER_ID: &str = "inbox_parked_user_id";
+
+/// The original route of a message that was sent straight to a queue, by `parked retry` or `replay --queue`.
+const EXCHANGE: &str = "postrider_exchange";
+const ROUTING_KEY: &str = "postrider_routing_key";
 
 /// Headers that route a message to additional queues. Those queues got their copies the first time, and a new
 /// copy would hide that the intended queue is missing.
@@ -133,9 +138,25 @@ impl ParkedMessage {
 
     /// The exchange and routing key with which the message was originally published.
     pub fn exchange(&self) -> Option<SendBackTo> {
+        let (exchange, routing_key) = self.original_route()?;
+        Some(SendBackTo::Exchange { exchange, routing_key })
+    }
+
+    fn original_route(&self) -> Option<(String, String)> {
         let exchange = self.text("inbox_parked_exchange").or_else(|| self.death("exchange"))?;
         let routing_key = self.text("inbox_parked_routing_key").or_else(|| self.death("routing-keys"))?;
-        Some(SendBackTo::Exchange { exchange, routing_key })
+        // If the message has been sent back before, its last delivery came through the default exchange.
+        let earlier = self.text(EXCHANGE).zip(self.text(ROUTING_KEY)).filter(|_| exchange.is_empty());
+        Some(earlier.unwrap_or((exchange, routing_key)))
+    }
+
+    /// The route that a consumer would no longer see if the message were sent to `way`.
+    fn hidden_route(&self, way: &SendBackTo) -> Option<(String, String)> {
+        let SendBackTo::Queue(queue) = way else { return None };
+        // A replay of an earlier release has set only the routing key, which must not be overwritten.
+        self.original_route().filter(|(exchange, routing_key)| {
+            !exchange.is_empty() || routing_key != queue && self.header(ROUTING_KEY).is_none()
+        })
     }
 
     /// The original headers, sorted by name. Values of uncommon types are converted to text.
@@ -145,8 +166,13 @@ impl ParkedMessage {
     }
 
     /// The properties to resend the message with.
-    pub(super) fn original_properties(&self) -> BasicProperties {
-        let properties = self.properties_with(self.original_headers());
+    pub(super) fn properties_for(&self, way: &SendBackTo) -> BasicProperties {
+        let mut headers = self.original_headers();
+        if let Some((exchange, routing_key)) = self.hidden_route(way) {
+            headers.insert(EXCHANGE.into(), AMQPValue::LongString(exchange.into()));
+            headers.insert(ROUTING_KEY.into(), AMQPValue::LongString(routing_key.into()));
+        }
+        let properties = self.properties_with(headers);
         match self.user_id().and_then(|user| ShortString::try_new(user).ok()) {
             Some(user) => properties.with_user_id(user),
             None => properties,
@@ -293,7 +319,8 @@ mod tests {
 
     #[test]
     fn resending_restores_the_original_properties() {
-        assert_eq!(parked(&[]).original_properties(), full());
+        let way = SendBackTo::Queue("order.placed".to_owned());
+        assert_eq!(parked(&[]).properties_for(&way), full());
         let original = [
             ("aggregate_id", AMQPValue::LongString("42".into())),
             ("nested", AMQPValue::FieldArray(vec![AMQPValue::Void].into())),
@@ -303,7 +330,7 @@ mod tests {
         for (name, value) in &original {
             headers.insert(text(name), value.clone());
         }
-        assert_eq!(parked(&original).original_properties(), full().with_headers(headers));
+        assert_eq!(parked(&original).properties_for(&way), full().with_headers(headers));
     }
 
     #[test]
