@@ -142,7 +142,8 @@ impl Client<'_> {
             if self.declare(object, false, NO_LIMIT_BEFORE_4).await?.is_some() {
                 return Err(TopologyError::Refused(format!(
                     "declare {object}: it already exists with different settings, which RabbitMQ cannot change \
-                     ({text}). Nothing was modified. Choose another name, or delete it once it is empty"
+                     ({text}). Nothing was modified. To replace it, stop the relay first, because a deleted queue \
+                     misses events. Then delete it once it is empty, and repeat this command. Or choose another name"
                 )));
             }
         }

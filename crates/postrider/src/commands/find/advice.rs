@@ -5,6 +5,8 @@ use super::{Event, ID, State};
 use crate::output::shell::quoted;
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
+const ASK_CONSUMER: &str = "if it has had no effect, look for its id with postrider inbox list --all-states on the \
+    consumer's database, and with postrider parked list";
 
 /// `is_active` says whether a relay is running.
 pub(super) fn add(event: &mut Event, is_active: bool) {
@@ -43,6 +45,9 @@ pub(super) fn add(event: &mut Event, is_active: bool) {
         _ => (None, None),
     };
     event.detail.extend(cause.map(|cause| format!("; {cause}")));
+    if event.state == State::Delivered {
+        event.detail.extend(["; ", ASK_CONSUMER]);
+    }
     event.next_step = step;
 }
 

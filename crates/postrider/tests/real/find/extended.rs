@@ -58,7 +58,7 @@ async fn common_faults_are_diagnosed_with_one_command_and_resolved_without_sql()
     let waiting = emit(&env, "2", "placed", "").await?;
     assert!(diagnose(&operator, "2", &["pending", "the queue \"billing\" is full"]).await?.is_empty());
     assert_eq!(billing.wait_take(LIMIT).await?.message_id(), id);
-    let command = diagnose(&operator, "2", &["delivered", "billing"]).await?.remove(0);
+    let command = diagnose(&operator, "2", &["delivered", "inbox list", "billing"]).await?.remove(0);
 
     // The queue is purged.
     billing.purge().await?;

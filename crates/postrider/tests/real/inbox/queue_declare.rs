@@ -32,6 +32,7 @@ mod versioned {
         Queue::declare(&scope.amqp_url(), &classic, QueueKind::Classic, &[]).await?;
         for (arguments, code, expected) in [
             (classic.clone(), 1, "already exists with different settings"),
+            (classic.clone(), 1, "stop the relay first"),
             (format!("{classic} --dry-run"), 1, "inequivalent arg"),
             (format!("{name} --partitions 2"), 1, "already exists with no partitions"),
             (format!("{name}_new --partitions 2"), 1, "enable rabbitmq_consistent_hash_exchange"),

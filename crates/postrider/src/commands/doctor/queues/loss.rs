@@ -82,10 +82,13 @@ impl Loss {
                 format!("rabbitmqctl clear_operator_policy --vhost {} {}", quoted(vhost), quoted(name))
             }
             Source::Argument("overflow") => format!(
-                "delete the queue {queue:?} once it is empty, and declare it with x-overflow=reject-publish"
+                "stop the relay, delete the queue {queue:?} once it is empty, and declare and bind it again with \
+                 x-overflow=reject-publish"
             ),
             Source::Argument(key) => {
-                format!("delete the queue {queue:?} once it is empty, and declare it without x-{key}")
+                format!(
+                    "stop the relay, delete the queue {queue:?} once it is empty, and declare and bind it again without x-{key}"
+                )
             }
         }
     }
@@ -146,7 +149,7 @@ mod tests {
         let cure = "rabbitmqctl clear_operator_policy --vhost '/' 'o'";
         check(&operator, Some(&json!({ "expires": 1 })), Some(("operator policy \"o\"", cure)));
         let argument = json!({ "name": "q", "arguments": { "x-max-length": 9 }, "operator_policy": "o" });
-        let cure = "delete the queue \"q\" once it is empty, and declare it without x-max-length";
+        let cure = "stop the relay, delete the queue \"q\" once it is empty, and declare and bind it again without x-max-length";
         check(&argument, None, Some(("its argument x-max-length", cure)));
     }
 }
