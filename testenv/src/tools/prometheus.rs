@@ -17,7 +17,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Each minute in the rules is replaced with this many seconds.
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
-const THRESHOLDS: [(&str, &str); 6] = [
+const THRESHOLDS: [(&str, &str); 7] = [
+    ("overdue_seconds) > 600", "overdue_seconds) > 5"),
     ("postrider_oldest_spilled_seconds > 900", "postrider_oldest_spilled_seconds > 10"),
     ("postrider_scheduled_late_seconds > 60", "postrider_scheduled_late_seconds > 5"),
     ("postrider_oldest_pending_seconds > 300", "postrider_oldest_pending_seconds > 10"),
@@ -74,9 +75,7 @@ impl Prometheus {
     pub async fn wait_read(&self, number: usize, limit: Duration) -> Result<()> {
         let target = self.target(number);
         eventually(format!("Prometheus to read {target}"), limit, async || {
-            let answer: Value = serde_json::from_str(&self.get("/api/v1/query?query=up").await?)
-                .context("read what is up")?;
-            let series = answer["data"]["result"].as_array().context("find what is up")?;
+            let series = self.query("up").await?;
             let is_up = |one: &Value| one["metric"]["instance"] == *target && one["value"][1] == "1";
             Ok(series.iter().any(is_up).then_some(()))
         })
@@ -91,6 +90,17 @@ impl Prometheus {
         let raised = alerts.iter().filter(|alert| alert["state"] == "firing");
         let name = |alert: &Value| alert["labels"]["alertname"].as_str().map(str::to_owned);
         raised.map(|alert| name(alert).context("read an alert's name")).collect()
+    }
+
+    /// Evaluates an expression, and returns its series with their `metric` and `value`.
+    pub async fn query(&self, expression: &str) -> Result<Vec<Value>> {
+        let encoded = expression.bytes().fold(String::new(), |text, byte| text + &format!("%{byte:02X}"));
+        let answer: Value = serde_json::from_str(&self.get(&format!("/api/v1/query?query={encoded}")).await?)
+            .with_context(|| format!("read the result of {expression}"))?;
+        answer["data"]["result"]
+            .as_array()
+            .cloned()
+            .with_context(|| format!("find the result of {expression}"))
     }
 
     async fn get(&self, path: &str) -> Result<String> {

@@ -138,6 +138,37 @@ const ROWS: &[(&str, &[Panel])] = &[
         ],
     ),
     (
+        "Deferred messages",
+        &[
+            Panel(
+                "Messages deferred, and stopped",
+                Unit::PerSecond,
+                &["postrider_inbox_deferred_total", "postrider_inbox_stopped_total"],
+            ),
+            Panel(
+                "Messages waiting for an operator",
+                Unit::Number,
+                &["postrider_inbox_deferred_stopped_messages"],
+            ),
+            Panel("Lateness of retries", Unit::Seconds, &["postrider_inbox_deferred_overdue_seconds"]),
+        ],
+    ),
+    (
+        "Storage of deferred messages",
+        &[
+            Panel(
+                "Messages stored, and their limit",
+                Unit::Number,
+                &["postrider_inbox_deferred_messages", "postrider_inbox_deferred_limit_messages"],
+            ),
+            Panel(
+                "Bytes stored, and their limit",
+                Unit::Bytes,
+                &["postrider_inbox_deferred_bytes", "postrider_inbox_deferred_limit_bytes"],
+            ),
+        ],
+    ),
+    (
         "Consumer state",
         &[
             Panel("Consumers connected to both servers", Unit::Number, &["postrider_inbox_connected"]),

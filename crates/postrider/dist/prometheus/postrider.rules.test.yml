@@ -353,6 +353,59 @@ tests:
               description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
 
+  - name: deferred messages stop, fill either limit, or are not retried
+    interval: 1m
+    input_series:
+      - {series: 'postrider_inbox_deferred_messages{consumer="busy"}', values: "490x30"}
+      - {series: 'postrider_inbox_deferred_bytes{consumer="busy"}', values: "490x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{consumer="busy"}', values: "0x30"}
+      - {series: 'postrider_inbox_deferred_overdue_seconds{consumer="busy"}', values: "30x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{consumer="busy"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_bytes{consumer="busy"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_messages{consumer="many"}', values: "600x30"}
+      - {series: 'postrider_inbox_deferred_bytes{consumer="many"}', values: "100x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{consumer="many"}', values: "2x30"}
+      - {series: 'postrider_inbox_deferred_overdue_seconds{consumer="many"}', values: "0x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{consumer="many"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_bytes{consumer="many"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_messages{consumer="large"}', values: "100x30"}
+      - {series: 'postrider_inbox_deferred_bytes{consumer="large"}', values: "750x30"}
+      - {series: 'postrider_inbox_deferred_stopped_messages{consumer="large"}', values: "0x30"}
+      - {series: 'postrider_inbox_deferred_overdue_seconds{consumer="large"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_deferred_limit_messages{consumer="large"}', values: "1000x30"}
+      - {series: 'postrider_inbox_deferred_limit_bytes{consumer="large"}', values: "1000x30"}
+    alert_rule_test:
+      - {alertname: PostriderInboxOverdue, eval_time: 10m, exp_alerts: []}
+      - alertname: PostriderInboxStopped
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: many}
+            exp_annotations:
+              summary: "many has stopped 2 messages"
+              description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
+      - alertname: PostriderInboxNearlyFull
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: many}
+            exp_annotations:
+              summary: "many has used 60% of its limit for deferred messages"
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
+          - exp_labels: {severity: warning, consumer: large}
+            exp_annotations:
+              summary: "large has used 75% of its limit for deferred messages"
+              description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
+      - alertname: PostriderInboxOverdue
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: large}
+            exp_annotations:
+              summary: "A retry of large is 20m 0s overdue"
+              description: "No process with retry_for is running for its queue, or the retries cannot keep up."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+
   - name: a gap is recorded and then recovered
     interval: 1m
     input_series:

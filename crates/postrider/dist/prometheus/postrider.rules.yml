@@ -298,7 +298,7 @@ groups:
           description: "The canary's test events no longer reach its queue, so the path from PostgreSQL to consumers is interrupted. Run postrider doctor."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridercanarysilent
 
-  # For consumers that use the postrider-inbox crate, which exports these metrics.
+  # The first two alerts need the metrics of a consumer loop.
   - name: postrider-inbox
     rules:
       - alert: PostriderInboxDuplicates
@@ -327,7 +327,7 @@ groups:
           description: "{{ $value | humanize }} attempts failed in 15 minutes, more than a tenth of what it handled."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxretries
 
-      # For consumers in any language. inbox.queries.yml reads this metric from the consumer's database.
+      # For consumers in any language. inbox.queries.yml reads the following metrics from the consumer's database.
       - alert: PostriderInboxFailed
         expr: max by (cluster, namespace, job, consumer) (postrider_inbox_open_messages{status="failed"}) > 0
         for: 15m
@@ -337,3 +337,35 @@ groups:
           summary: "{{ $labels.consumer }} has {{ $value }} messages that it could not handle"
           description: "Their last attempt failed. They are retried if they are still queued. Use postrider parked to inspect the others."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxfailed
+
+      - alert: PostriderInboxStopped
+        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_stopped_messages) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} has stopped {{ $value }} messages"
+          description: "They are not retried, and later messages of their aggregates wait behind them. Run postrider inbox list."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxstopped
+
+      - alert: PostriderInboxNearlyFull
+        expr: |
+          max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_messages / postrider_inbox_deferred_limit_messages) > 0.5
+            or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_bytes / postrider_inbox_deferred_limit_bytes) > 0.5
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.consumer }} has used {{ $value | humanizePercentage }} of its limit for deferred messages"
+          description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
+
+      - alert: PostriderInboxOverdue
+        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_overdue_seconds) > 600
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A retry of {{ $labels.consumer }} is {{ $value | humanizeDuration }} overdue"
+          description: "No process with retry_for is running for its queue, or the retries cannot keep up."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue

@@ -24,6 +24,7 @@ pub(super) enum Fault {
     LostSlot,
     Replay,
     HandlerFails,
+    AbandonedMessages,
     PollingBacklog,
 }
 
@@ -35,6 +36,10 @@ const EVENTS_FOR_A_FULL_QUEUE: &str = "
 const BAD_EVENTS: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
     select 'bad', n::text, 'bad', '{}' from generate_series(1, 30) n";
+/// A stopped and a failed message of a consumer that is not running, and that may defer only three.
+const ABANDONED_MESSAGES: &str = "
+    insert into postrider.inbox_limit (consumer, messages) values ('gone', 3);
+    select postrider.inbox_defer('gone', reason, '', '{}', '1 day', reason) from unnest(array['poison', 'failed']) reason";
 const REMINDER: &str =
     "select postrider.emit('order', 'late', 'reminder', '{}', due_at => now() + interval '10 s')";
 /// The slot may retain six WAL segments of 16 MB.
@@ -42,7 +47,7 @@ const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 13] = [
+    pub(super) const ALL: [Fault; 14] = [
         Fault::FullQueue,
         Fault::Spilling,
         Fault::BrokerStopped,
@@ -55,6 +60,7 @@ impl Fault {
         Fault::LostSlot,
         Fault::Replay,
         Fault::HandlerFails,
+        Fault::AbandonedMessages,
         // Last, because the relays keep polling afterwards.
         Fault::PollingBacklog,
     ];
@@ -73,6 +79,7 @@ impl Fault {
             Fault::LostSlot => "the slot is dropped, with recover.auto on",
             Fault::Replay => "all events are replayed twice",
             Fault::HandlerFails => "a consumer's handler always fails for some events",
+            Fault::AbandonedMessages => "a consumer defers messages and then ends",
             Fault::PollingBacklog => "the relays poll while the broker has a memory alarm",
         }
     }
@@ -102,6 +109,9 @@ impl Fault {
             Fault::LostSlot => &["PostriderRecovered"],
             Fault::Replay => &["PostriderInboxDuplicates"],
             Fault::HandlerFails => &["PostriderInboxRetries", "PostriderInboxFailed"],
+            Fault::AbandonedMessages => {
+                &["PostriderInboxStopped", "PostriderInboxNearlyFull", "PostriderInboxOverdue"]
+            }
             Fault::PollingBacklog => &["PostriderPollingBehind"],
         }
     }
@@ -166,6 +176,7 @@ impl Fault {
                 Ok(())
             }
             Fault::HandlerFails => Ok(env.sql().await?.batch_execute(BAD_EVENTS).await?),
+            Fault::AbandonedMessages => Ok(env.sql().await?.batch_execute(ABANDONED_MESSAGES).await?),
             Fault::PollingBacklog => {
                 // The canary needs the WAL.
                 fixture.env.program =
@@ -208,6 +219,11 @@ impl Fault {
             Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGCONT).await,
             Fault::Gap => with_relays_stopped(fixture, &["recover"]).await,
             Fault::LostSlot | Fault::Replay => Ok(()),
+            Fault::AbandonedMessages => env
+                .admin
+                .expect(&["inbox", "discard", "--consumer", "gone", "--all", "--yes"])
+                .await
+                .map(drop),
             Fault::HandlerFails => {
                 let sql = env.sql().await?;
                 let failed = "select message_id from postrider.inbox where status = 'failed'";
