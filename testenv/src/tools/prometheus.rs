@@ -38,16 +38,23 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with a scaled copy of `rules` and reserves `targets` ports to scrape.
     pub async fn start(rules: &Path, targets: usize) -> Result<Self> {
+        Self::with_namespaces(rules, &vec![""; targets]).await
+    }
+
+    /// Like [`Self::start`], with one target for each of these values of the label `namespace`.
+    pub async fn with_namespaces(rules: &Path, namespaces: &[&str]) -> Result<Self> {
         let work_dir = WorkDir::create("prometheus", Account::find("prometheus")?)?;
         let rules = std::fs::read_to_string(rules).with_context(|| format!("read {}", rules.display()))?;
         work_dir.write("rules.yml", &scale_rules(&rules)?)?;
         let port = Port::free()?;
-        let targets = (0..targets).map(|_| Port::free()).collect::<Result<Vec<_>>>()?;
-        let addresses = targets.iter().map(address).collect::<Vec<_>>().join(", ");
+        let targets = namespaces.iter().map(|_| Port::free()).collect::<Result<Vec<_>>>()?;
+        let group =
+            |(port, name)| format!("{{targets: [{}], labels: {{namespace: '{name}'}}}}", address(port));
+        let groups = targets.iter().zip(namespaces).map(group).collect::<Vec<_>>().join(", ");
         let settings = format!(
             "global: {{scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 500ms}}\n\
              rule_files: [rules.yml]\n\
-             scrape_configs:\n  - job_name: postrider\n    static_configs: [{{targets: [{addresses}]}}]\n"
+             scrape_configs:\n  - job_name: postrider\n    static_configs: [{groups}]\n"
         );
         let settings = work_dir.write("prometheus.yml", &settings)?;
         let data = work_dir.subfolder("data")?;
@@ -94,7 +101,7 @@ impl Prometheus {
 
     /// Evaluates an expression, and returns its series with their `metric` and `value`.
     pub async fn query(&self, expression: &str) -> Result<Vec<Value>> {
-        let encoded = expression.bytes().fold(String::new(), |text, byte| text + &format!("%{byte:02X}"));
+        let encoded = expression.bytes().map(|byte| format!("%{byte:02X}")).collect::<Vec<_>>().concat();
         let answer: Value = serde_json::from_str(&self.get(&format!("/api/v1/query?query={encoded}")).await?)
             .with_context(|| format!("read the result of {expression}"))?;
         answer["data"]["result"]
