@@ -189,8 +189,7 @@ func (a *attempts[T]) fallBack(err error, oneCall, readCommitted bool) bool {
 		return true
 	}
 	// A function cannot override a role's default_transaction_read_only.
-	// An inbox that can defer messages has the guard.
-	avoid := oneCall && (sqlstate(err) == "25006" || !a.defers() && a.isMissing("inbox_guard", err))
+	avoid := oneCall && (sqlstate(err) == "25006" || a.isMissing("inbox_guard", err))
 	a.avoidOneCall.Store(avoid)
 	return avoid
 }
