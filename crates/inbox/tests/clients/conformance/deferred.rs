@@ -241,11 +241,8 @@ pub(super) async fn deferred_messages_cost_no_round_trip_while_there_are_none(
 ) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = start(Subject { mode: Mode::SINGLE, ..subject }, &env).await?;
-    assert_eq!(
-        round_trips::count(&env, &consumer.database).await?,
-        round_trips::expected(subject),
-        "{subject:?}"
-    );
+    let expected = round_trips::expected(subject);
+    assert_eq!(round_trips::count(&env, &consumer.database, expected).await?, expected, "{subject:?}");
     Ok(())
 }
 

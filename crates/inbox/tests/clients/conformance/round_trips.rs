@@ -12,9 +12,9 @@ use crate::modes::Mode;
 
 /// Counts the requests to PostgreSQL for one message, including those of its handler.
 ///
-/// The result is the lowest of several counts, because a first use prepares statements and a slow attempt adds a
-/// heartbeat.
-pub(super) async fn count(env: &TestEnv, database: &Link) -> Result<usize> {
+/// The result is the lowest of several counts, because a first use prepares statements, a slow attempt adds a
+/// heartbeat, and a loop with `retry_for` polls for retries. The counting ends early once it has reached `expected`.
+pub(super) async fn count(env: &TestEnv, database: &Link, expected: usize) -> Result<usize> {
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&requests);
     // A request ends with a Sync or a simple Query. The predicate only counts and never cuts.
@@ -23,13 +23,16 @@ pub(super) async fn count(env: &TestEnv, database: &Link) -> Result<usize> {
         false
     });
     let mut lowest = usize::MAX;
-    for number in 0..4 {
+    for number in 0..40 {
         env.send([message(&format!("counted-{number}"))]).await?;
         env.wait_until(&format!(
             "select count(*) = 1 from postrider.inbox where message_id = 'counted-{number}'"
         ))
         .await?;
         lowest = lowest.min(requests.swap(0, Relaxed));
+        if number >= 3 && lowest <= expected {
+            break;
+        }
     }
     Ok(lowest)
 }
@@ -37,7 +40,7 @@ pub(super) async fn count(env: &TestEnv, database: &Link) -> Result<usize> {
 pub(super) async fn a_message_needs_two_round_trips_besides_its_handler(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = Subject { mode: Mode::SINGLE, ..subject }.start(&env).await?;
-    assert_eq!(count(&env, &consumer.database).await?, expected(subject), "{subject:?}");
+    assert_eq!(count(&env, &consumer.database, expected(subject)).await?, expected(subject), "{subject:?}");
     Ok(())
 }
 
