@@ -20,6 +20,8 @@ services:
     image: rabbitmq:4.0
     container_name: postrider-test-rabbitmq
     hostname: postrider-test-rabbitmq
+    # As root, the health check could create the Erlang cookie first, which the broker then cannot read.
+    user: rabbitmq
     ports: ["127.0.0.1:30672:5672"]
     healthcheck:
       test: ["CMD", "rabbitmq-diagnostics", "--quiet", "check_port_connectivity"]

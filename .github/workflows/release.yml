@@ -64,6 +64,24 @@ jobs:
           docker run --rm "postrider:$version" --version
           docker save --output "postrider-image-$version-$(uname -m).tar" "postrider:$version"
           gzip postrider-image-*.tar
+          # Compose names each image after the project and the service.
+          docker tag "postrider:$version" postrider-init
+          docker tag "postrider:$version" postrider-postrider
+      - name: Start compose.yaml and deliver one event
+        timeout-minutes: 10
+        env:
+          COMPOSE_FILE: crates/postrider/dist/compose.yaml
+        run: |
+          trap 'docker compose logs; docker compose down --volumes' EXIT
+          docker compose up --detach --no-build
+          docker compose exec -T postgres psql -U postgres shop -c "select postrider.emit('order', '42', 'placed', '{}')"
+          for _ in $(seq 30); do
+            queues=$(docker compose exec -T rabbitmq rabbitmqctl list_queues --silent -p shop name messages)
+            [ "$queues" != $'events\t1' ] || exit 0
+            sleep 2
+          done
+          echo "expected one message in the queue events, found: $queues"
+          exit 1
       - uses: actions/upload-artifact@v4
         with:
           name: postrider-image-${{ runner.arch }}

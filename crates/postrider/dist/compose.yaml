@@ -31,6 +31,8 @@ services:
     image: rabbitmq:4-management
     # RabbitMQ names its data directory after the host, so the name must be stable.
     hostname: rabbitmq
+    # As root, the health check could create the Erlang cookie first, which the broker then cannot read.
+    user: rabbitmq
     volumes:
       - "./compose/rabbitmq.conf:/etc/rabbitmq/conf.d/20-postrider.conf:ro"
       - "./compose/definitions.json:/etc/rabbitmq/definitions.json:ro"
