@@ -16,7 +16,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [chaos --source wal, chaos --source polling, model --minutes 30, failover, alerts]
+        command:
+          - chaos --source wal
+          - chaos --source polling
+          - model --minutes 30
+          - failover
+          - failover --synchronous
+          - alerts
+          - test --servers postgres=14
+          - test --servers postgres=15
+          - test --servers postgres=16
+          - test --servers postgres=17
+          - test --servers postgres=18
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
       image: rust:1.95-bookworm
@@ -30,8 +41,24 @@ jobs:
         with:
           init-shell: none
       - run: cargo xtask ${{ matrix.command }} --yes
-      - if: failure() && matrix.command == 'failover'
+      - if: failure() && startsWith(matrix.command, 'failover')
         uses: actions/upload-artifact@v4
         with:
-          name: failover-logs
+          name: failover-logs-${{ strategy.job-index }}
           path: target/failover/
+
+  deferred-model:
+    name: Deferred messages with 100 seeds
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      options: --init --shm-size=1g
+    env:
+      CARGO_INCREMENTAL: "0"
+      DEFERRED_SEEDS: "100"
+    steps:
+      - uses: actions/checkout@v5
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # This form runs Cargo directly. The tiers' runner would end a test that prints nothing for 15 minutes.
+      - run: cargo xtask test --yes -- --workspace --all-features --test real deferred_model
