@@ -377,7 +377,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                         return vec![delivery.tag];
                     }
                     Next::Retry if delivery.is_waiting_for_room() => {
-                        self.waiting_for_room.push_back((key, *delivery))
+                        self.waiting_for_room.push_back((key, *delivery));
                     }
                     Next::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
                     Next::Early => self.scheduler.hold(&key, *delivery, now),
