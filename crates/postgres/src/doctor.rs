@@ -2,6 +2,7 @@
 
 pub(crate) mod features;
 mod finding;
+mod foreign_logins;
 mod hosts;
 mod message_ids;
 mod polling;

@@ -83,11 +83,21 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         }
         Err(error) => findings.push(from_error(error)),
     }
+    findings.extend(foreign_logins(&admin).await.unwrap_or_else(|error| Some(from_error(error))));
     match admin.certificates().await {
         Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),
         Err(error) => findings.push(from_error(error)),
     }
     findings
+}
+
+/// Reports the logins of other services. There is no fix to print, because only the administrator knows who must connect.
+async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
+    let logins = admin.foreign_logins().await?.join(", ");
+    let what = format!("logins of other databases may connect to this one ({logins})");
+    let why = "all databases share Postrider's roles, so these logins can read and change this outbox or inbox; \
+               grant CONNECT on the database to its own logins, and revoke it from PUBLIC and from those roles";
+    Ok((!logins.is_empty()).then(|| Finding::postgres(Code::ForeignLogins, Level::Warning, what, why)))
 }
 
 /// Runs the relay's own statements and rolls them back.
