@@ -1,6 +1,7 @@
 //! Development commands, run as `cargo xtask NAME`. They run the relay as a program and do not link its crates.
 
 mod bench;
+mod book;
 mod cargo_tool;
 mod checks;
 mod demo;
@@ -51,6 +52,8 @@ enum Task {
     Demo(demo::Arguments),
     /// Run the example shop on private servers, take its card service down, and check every order
     Shop(Consent),
+    /// Run rustfmt, Clippy, `tidy` and the tests that need no server
+    Check,
     /// Run the tests
     Test(test::Arguments),
     /// Run both test tiers without prompts (the same as `test --all --yes`)
@@ -61,6 +64,8 @@ enum Task {
     Servers(Consent),
     /// Check the repository layout, dependency boundaries and import cycles
     Tidy,
+    /// Build the manual with mdBook and check its links
+    Book,
     /// Check that the library crates still offer the API of the latest release
     Semver,
     /// Run `postrider slot` from this checkout
@@ -124,11 +129,13 @@ async fn run(cli: Cli) -> Result<ExitCode> {
     match cli.task {
         Task::Demo(arguments) => demo::run(root, arguments).await?,
         Task::Shop(Consent { yes }) => shop::run(root, yes).await?,
+        Task::Check => return test::check(root),
         Task::Test(arguments) => return test::run(root, arguments).await,
         Task::Ci => return test::run(root, test::Arguments::ci()).await,
         Task::Install(Consent { yes }) => _ = install::servers_and_languages(yes)?,
         Task::Servers(Consent { yes }) => servers::run(yes).await?,
         Task::Tidy => tidy::check(root)?,
+        Task::Book => println!("{}", book::build(root)?.display()),
         Task::Semver => semver::check(root)?,
         Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,
         Task::Audit => audit::run(root)?,

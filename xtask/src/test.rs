@@ -21,6 +21,7 @@ use testenv::{Source, Versions, pair};
 use tokio::runtime::Handle;
 
 use crate::{install, workspace};
+use binaries::Targets;
 use checks::Check;
 use plan::{Job, Selection};
 use report::Report;
@@ -74,8 +75,9 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
     });
     let checks: Vec<_> = checks.collect();
+    let targets = if selection.second_tier { Targets::All } else { Targets::FirstTier };
     if arguments.list {
-        for job in plan::jobs(&binaries::build(root, selection.second_tier)?, &selection) {
+        for job in plan::jobs(&binaries::build(root, targets)?, &selection) {
             job.tests.iter().for_each(|test| println!("{}", job.label(test)));
         }
         for check in checks {
@@ -105,7 +107,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         current.rabbitmq_bin()?;
     }
 
-    let binaries = binaries::build(root, selection.second_tier)?;
+    let binaries = binaries::build(root, targets)?;
     if let Err(error) = polling::check_lists(&binaries) {
         report.fail("polling test lists", &error.to_string());
     }
@@ -121,6 +123,23 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     run_jobs(jobs, shared_pair, &report, || runtime.block_on(checks::run(root, &concurrent, &report)));
     checks::run(root, &exclusive, &report).await;
     drop(containers);
+    Ok(report.finish())
+}
+
+/// `cargo xtask check`: runs the quick checks, and the first-tier tests that need no server.
+pub(crate) fn check(root: &Path) -> Result<ExitCode> {
+    let report = Report::new();
+    let selection = Selection {
+        first_tier: true,
+        second_tier: false,
+        repeat_versioned: false,
+        source: Source::Wal,
+        filters: Vec::new(),
+    };
+    let binaries = binaries::build(root, Targets::Serverless)?;
+    let (checks, runtime) = ([Check::Tidy, Check::Format, Check::Clippy], Handle::current());
+    let run_checks = || runtime.block_on(checks::run(root, &checks, &report));
+    run_jobs(plan::jobs(&binaries, &selection), None, &report, run_checks);
     Ok(report.finish())
 }
 

@@ -12,6 +12,17 @@ use crate::workspace;
 /// The binaries whose tests all belong to the second tier.
 pub(super) const SECOND_TIER: [&str; 2] = ["clients", "extended"];
 
+/// The integration test targets that need no server. Unit tests never do.
+const SERVERLESS: [&str; 2] = ["simulation", "tls"];
+
+/// Which test binaries to build.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Targets {
+    Serverless,
+    FirstTier,
+    All,
+}
+
 /// A compiled test binary.
 #[derive(Debug, Default)]
 pub(super) struct TestBinary {
@@ -25,7 +36,7 @@ pub(super) struct TestBinary {
 }
 
 /// Builds the test binaries. The features are the same for both tiers, so the second one compiles nothing again.
-pub(super) fn build(root: &Path, second_tier: bool) -> Result<Vec<TestBinary>> {
+pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
     cargo.args([
         "test",
@@ -34,10 +45,15 @@ pub(super) fn build(root: &Path, second_tier: bool) -> Result<Vec<TestBinary>> {
         "--no-run",
         "--message-format=json-render-diagnostics",
     ]);
-    if !second_tier {
+    if targets != Targets::All {
         // Naming the targets also leaves out the examples.
         cargo.args(["--lib", "--bins"]);
-        for name in integration_tests(root)?.iter().filter(|name| !SECOND_TIER.contains(&name.as_str())) {
+        let mut names = integration_tests(root)?;
+        names.retain(|name| match targets {
+            Targets::Serverless => SERVERLESS.contains(&name.as_str()),
+            _ => !SECOND_TIER.contains(&name.as_str()),
+        });
+        for name in &names {
             cargo.args(["--test", name]);
         }
     }

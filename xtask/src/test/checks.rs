@@ -11,13 +11,14 @@ use super::libtest;
 use super::report::Report;
 use crate::checks::{semver, tidy};
 use crate::scenarios::{interop, shop};
-use crate::{bench, workspace};
+use crate::{bench, book, workspace};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Check {
     Tidy,
     Format,
     Workflows,
+    Book,
     Interop,
     Shop,
     Clippy,
@@ -29,10 +30,11 @@ pub(super) enum Check {
 
 impl Check {
     /// All checks in the order in which they run, with the quick ones first.
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::Tidy,
         Self::Format,
         Self::Workflows,
+        Self::Book,
         Self::Interop,
         Self::Shop,
         Self::Clippy,
@@ -47,6 +49,7 @@ impl Check {
             Self::Tidy => "check/tidy",
             Self::Format => "check/rustfmt",
             Self::Workflows => "check/actionlint",
+            Self::Book => "check/book",
             Self::Interop => "check/interop",
             Self::Shop => "check/shop",
             Self::Clippy => "check/clippy",
@@ -77,6 +80,7 @@ impl Check {
                 let actionlint = install::conda("actionlint=1.7")?.join("bin/actionlint");
                 process::run(Command::new(actionlint).current_dir(root))
             }
+            Self::Book => book::build(root).map(drop),
             Self::Interop => interop::smoke(root).await,
             Self::Shop => shop::check(root, &workspace::relay_binary()?).await,
             Self::Clippy => process::run(&mut cargo(

@@ -74,11 +74,13 @@ fn links_point_to_existing_files_and_headings() {
 }
 
 #[test]
-fn readme_links_to_every_page() {
-    let links = Page::read(&pages::path("../README.md")).links;
-    let is_linked = |path: &Path| links.iter().any(|link| path.ends_with(link));
-    let missing: Vec<_> = entries(".").filter(|path| is_markdown(path) && !is_linked(path)).collect();
-    assert!(missing.is_empty(), "add to the table in README.md: {missing:#?}");
+fn readme_and_index_link_to_every_page() {
+    for list in ["../README.md", "SUMMARY.md"] {
+        let links = Page::read(&pages::path(list)).links;
+        let is_linked = |path: &Path| path.ends_with(list) || links.iter().any(|link| path.ends_with(link));
+        let missing: Vec<_> = entries(".").filter(|path| is_markdown(path) && !is_linked(path)).collect();
+        assert!(missing.is_empty(), "add to docs/{list}: {missing:#?}");
+    }
 }
 
 #[test]
