@@ -344,7 +344,7 @@ grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 --   null      the verdict was defer
 --   failed    the handler failed, and is tried again for retry_for
 --   early     the verdict was early; this is treated as a failure
---   poison    the handler can never succeed
+--   poison    the handler can never succeed; without the verdict process, pass no seq, which would become the baseline
 --   crashed   the verdict of inbox_start_in_order was exhausted
 --   mismatch  the verdict was mismatch
 --
