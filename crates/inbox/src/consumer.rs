@@ -14,6 +14,7 @@
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
 mod attempt;
+mod attempt_result;
 mod batch;
 mod claim;
 mod compat;

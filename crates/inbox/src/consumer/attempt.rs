@@ -13,6 +13,7 @@ use tokio_postgres::error::SqlState;
 use tracing::{Instrument as _, Span};
 
 use super::Shared;
+use super::attempt_result::AttemptResult;
 use super::claim::{Claim, Claimed};
 use super::connect::{Connect, Database, describe};
 use super::event::Event;
@@ -21,7 +22,6 @@ use super::liveness::Start;
 use super::outcome::Outcome;
 use super::parking::Reason;
 use super::transaction::{State, commit, is_conflict, roll_back, sqlstate};
-use super::worker::AttemptResult;
 use crate::error::Error;
 use crate::inbox::Verdict;
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
+use super::attempt_result::AttemptResult;
 use super::claim::{Claimed, declare_claims};
 use super::connect::{BoxError, Connect, Database, describe};
 use super::deferred::Deferral;
@@ -17,7 +18,7 @@ use super::handle::{Handle, HandleError};
 use super::outcome::Outcome;
 use super::scheduler::Delivery;
 use super::transaction::{State, claim_next, commit, is_conflict, roll_back, sqlstate};
-use super::worker::{AttemptResult, Worker};
+use super::worker::Worker;
 use crate::error::Error;
 use crate::inbox::Verdict;
 

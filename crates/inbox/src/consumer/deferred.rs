@@ -14,10 +14,10 @@ pub(super) use dispatcher::Dispatcher;
 pub(super) use store::WHILE_FULL;
 
 use super::Shared;
+use super::attempt_result::AttemptResult;
 use super::event::Event;
 use super::outcome::Outcome;
 use super::parking::Reason;
-use super::worker::AttemptResult;
 use crate::error::Error;
 use crate::inbox::storable_texts;
 

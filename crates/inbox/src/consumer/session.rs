@@ -23,6 +23,7 @@ use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::attempt_result::Next;
 use super::batch::BatchEnd;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::deferred::WHILE_FULL;
@@ -32,7 +33,7 @@ use super::parking::ParkingPublisher;
 use super::retry::Outage;
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::status::{NotReady, Problem};
-use super::worker::{Next, Worker};
+use super::worker::Worker;
 use super::{REQUEST_TIMEOUT, Settings, Shared};
 
 const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use lapin::Connection;
 use tokio::time::{Instant, timeout};
 
+use super::attempt_result::{AttemptResult, Next};
 use super::claim::Claim;
 use super::connect::{BoxError, Connect, Database, describe};
 use super::deferred::{Deferral, WHILE_FULL};
@@ -29,41 +30,6 @@ pub(super) struct Worker<C, H> {
     pub(super) parking: Arc<ParkingPublisher>,
     /// Set when the session is ending, so that a batch starts no further handler.
     pub(super) draining: Arc<AtomicBool>,
-}
-
-/// What the session should do with a message next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Acknowledge it.
-    Settled,
-    /// Retry it at its `not_before` time.
-    Retry,
-    /// Hold it until its predecessors have been handled.
-    Early,
-}
-
-/// How an attempt ended.
-pub(super) enum AttemptResult {
-    /// The work is committed, now or earlier.
-    Settled(Outcome),
-    Stale,
-    Early,
-    /// The aggregate has deferred messages.
-    Defer,
-    /// The message may have crashed a process, so its handler must run while no other does.
-    Alone,
-    /// The last attempt ended with a crash.
-    Exhausted(Parking),
-    /// The handler lost its connection, which is an outage unless it recurs while the database works.
-    Lost(String),
-    /// A serialization failure or a deadlock, which is retried without counting as an attempt.
-    Conflict(String),
-    /// The handler failed, and a retry may succeed.
-    Failed(String),
-    /// No retry can succeed.
-    Permanent(Reason, String),
-    /// The database is unavailable. This does not count as an attempt.
-    Outage(String),
 }
 
 /// The state of a message once the result of its attempt is recorded.

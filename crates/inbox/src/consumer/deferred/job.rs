@@ -11,6 +11,7 @@ use tokio_postgres::types::Type;
 
 use super::{Deferral, properties};
 use crate::consumer::attempt::Turn;
+use crate::consumer::attempt_result::AttemptResult;
 use crate::consumer::claim::Claim;
 use crate::consumer::connect::{BoxError, Connect, Database};
 use crate::consumer::event::Event;
@@ -20,7 +21,6 @@ use crate::consumer::outcome::Outcome;
 use crate::consumer::parking::{Parking, Reason};
 use crate::consumer::retry::{Conflicts, Retry};
 use crate::consumer::status::{NotReady, Problem};
-use crate::consumer::worker::AttemptResult;
 use crate::consumer::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
 use crate::inbox::Parameters;

@@ -6,6 +6,7 @@ use tokio::time::{Instant, timeout};
 use tokio_postgres::types::Type;
 
 use super::{Cause, Deferral, properties};
+use crate::consumer::attempt_result::Next;
 use crate::consumer::connect::{BoxError, Connect, Database, describe};
 use crate::consumer::event::Event;
 use crate::consumer::outcome::Outcome;
@@ -13,7 +14,6 @@ use crate::consumer::parking::Parking;
 use crate::consumer::scheduler::Delivery;
 use crate::consumer::status::{NotReady, Problem};
 use crate::consumer::transaction::{is_conflict, sqlstate};
-use crate::consumer::worker::Next;
 use crate::consumer::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
 use crate::inbox::Parameters;

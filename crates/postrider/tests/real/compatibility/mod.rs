@@ -3,13 +3,12 @@
 //! Each folder in `tests/releases` was recorded from one release's binary: its public interface, its example
 //! configuration, and a dump of the database that [`scenario`] left behind. Releases that can poll also have
 //! a polling database and the values of their Helm chart. The dumps of releases that can schedule events also hold
-//! the events of [`waiting`], and since 0.3.0 those of [`timers`]. `docs/development.md` explains how to record another.
+//! the events of [`waiting`], and since 0.3.0 timers. `docs/development.md` explains how to record another.
 
 mod extended;
 mod interface;
 mod record;
 mod scenario;
-mod timers;
 mod waiting;
 
 use std::path::{Path, PathBuf};

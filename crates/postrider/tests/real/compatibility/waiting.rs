@@ -2,12 +2,13 @@
 //!
 //! They have the aggregate type `waiting` and a queue of their own, so that they do not disturb the rest of the scenario.
 
+mod timers;
+
 use anyhow::{Result, ensure};
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::eventually;
 
 use super::interface::Interface;
-use super::timers;
 use crate::support::{LIMIT, TestEnv, expect};
 
 /// More than the buffer of the relay in [`leave`] holds.

@@ -1,10 +1,10 @@
 //! Timers: how a release leaves them, and what must become of them after an upgrade.
 //!
-//! They have the aggregate type `timer`, and share the queue and the relay of [`waiting`](super::waiting).
+//! They have the aggregate type `timer`, and share the queue and the relay of the other waiting events.
 
 use anyhow::Result;
 
-use super::waiting::{route, wait_states};
+use super::{route, wait_states};
 use crate::support::TestEnv;
 
 const RECORDED: &str =
