@@ -81,10 +81,8 @@ pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> R
 
 /// Installs the servers, Prometheus and its PostgreSQL exporter.
 pub fn servers_and_prometheus(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<()> {
-    let exporter = || (!binaries::on_path(exporter::PROGRAM)).then_some(exporter::PROGRAM);
     let versions = Versions::selected()?;
-    let all =
-        || missing_servers(&versions).into_iter().chain(prometheus()).chain(exporter()).collect::<Vec<_>>();
+    let all = || missing_servers(&versions).into_iter().chain(prometheus()).collect::<Vec<_>>();
     if !all().is_empty() && !apt::usable() {
         bail!("find {} on PATH: as root on Debian or Ubuntu this command installs them", all().join(" and "));
     }
@@ -130,8 +128,10 @@ fn missing_tools() -> Vec<&'static str> {
     tools.chain(prometheus()).collect()
 }
 
-fn prometheus() -> Option<&'static str> {
-    (!["prometheus", "promtool"].into_iter().all(binaries::on_path)).then_some("prometheus")
+/// The missing packages of Prometheus and its PostgreSQL exporter.
+fn prometheus() -> impl Iterator<Item = &'static str> {
+    let server = (!["prometheus", "promtool"].into_iter().all(binaries::on_path)).then_some("prometheus");
+    server.into_iter().chain((!binaries::on_path(exporter::PROGRAM)).then_some(exporter::PROGRAM))
 }
 
 /// The path of libfaketime, for `LD_PRELOAD`.

@@ -25,6 +25,8 @@ impl Exporter {
         let mut command = Command::new(PROGRAM);
         command
             .args(["--disable-default-metrics", "--disable-settings-metrics"])
+            // This collector measures the files of every database at each scrape.
+            .arg("--no-collector.database")
             .arg(format!("--extend.query-path={}", queries.display()))
             .arg(format!("--web.listen-address={listen}"))
             .env("DATA_SOURCE_NAME", format!("{url}?sslmode=disable"));

@@ -1,5 +1,6 @@
 //! Tests of the client libraries in `clients/`, on RabbitMQ 4.
 
+mod alerts;
 mod conformance;
 mod env;
 mod frameworks;

@@ -1,0 +1,133 @@
+//! Every loop raises the shipped inbox alerts and fills the dashboard, through real exporters and one Prometheus.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::join_all;
+use testenv::consumer::Message;
+use testenv::{Exporter, Prometheus, eventually};
+
+use crate::env::{PASSWORD, TestEnv, aggregate, message, typed};
+use crate::loops::{Loop, Subject};
+use crate::modes::Mode;
+
+const DIST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../postrider/dist");
+const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring.md");
+/// The slowest alert needs 30 seconds without a failed scrape.
+const LIMIT: Duration = Duration::from_secs(180);
+
+/// The part of Prometheus that watches one loop.
+struct Watcher<'a> {
+    prometheus: &'a Prometheus,
+    namespace: &'a str,
+    /// The number of the driver's target. The next one is the exporter's.
+    target: usize,
+}
+
+impl Watcher<'_> {
+    async fn has_value(&self, expression: &str) -> Result<bool> {
+        let series = self.prometheus.query(expression).await?;
+        Ok(series.iter().any(|one| one["metric"]["namespace"] == self.namespace && one["value"][1] != "NaN"))
+    }
+
+    async fn wait_value(&self, expression: &str) -> Result<()> {
+        eventually(expression, LIMIT, async || Ok(self.has_value(expression).await?.then_some(()))).await
+    }
+
+    /// Waits until the alert `PostriderInbox<name>` has fired.
+    async fn wait_alert(&self, name: &str) -> Result<()> {
+        let firing = format!("ALERTS{{alertname='PostriderInbox{name}', alertstate='firing'}}");
+        self.wait_value(&format!("count_over_time({firing}[1h])")).await
+    }
+
+    async fn expect_dashboard(&self) -> Result<()> {
+        let dashboard = std::fs::read_to_string(format!("{DIST}/grafana/postrider.json"))?;
+        let queries = dashboard.lines().filter_map(|line| line.trim().strip_prefix("\"expr\": \""));
+        let queries: BTreeSet<_> = queries.filter(|query| query.contains("postrider_inbox_")).collect();
+        ensure!(queries.len() > 10, "find the dashboard's queries: {queries:?}");
+        for query in queries {
+            self.wait_value(&query.trim_end_matches(['"', ',']).replace("$__rate_interval", "1h")).await?;
+        }
+        // The default buckets of OpenTelemetry are meant for milliseconds, and start at 0 and 5.
+        self.wait_value("postrider_inbox_handler_seconds_bucket{le=~'0[.]0+[1-9].*'}").await
+    }
+}
+
+/// Starts the PostgreSQL exporter with the grants that the manual lists.
+async fn start_exporter(env: &TestEnv, listen: &str) -> Result<Exporter> {
+    let manual = std::fs::read_to_string(MONITORING)?;
+    let grants =
+        manual.split("```").find_map(|block| block.strip_prefix("sql\n")).context("find the grants")?;
+    let role = env.scope.named("exporter");
+    env.execute(&format!(
+        "create role {role} login password '{PASSWORD}'; {}",
+        grants.replace("exporter", &role)
+    ))
+    .await?;
+    let queries = Path::new(DIST).join("prometheus/inbox.queries.yml");
+    Exporter::start(&env.scope.postgres_url(&role, PASSWORD), &queries, listen)
+}
+
+async fn raise_alerts(kind: Loop, watcher: &Watcher<'_>) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let subject = Subject { kind, mode: Mode::SINGLE };
+    env.execute("insert into postrider.inbox_limit (consumer, messages) values ('report-worker', 40)")
+        .await?;
+    let _exporter = start_exporter(&env, &watcher.prometheus.target(watcher.target + 1)).await?;
+
+    // Only a loop without `retry_for` leaves a failed row.
+    let consumer = subject.start(&env).await?;
+    env.send([typed("parked", "fail")]).await?;
+    env.expect_parked("parked", "exhausted").await?;
+    consumer.stop().await?;
+
+    let address = watcher.prometheus.target(watcher.target);
+    let (_, port) = address.rsplit_once(':').context("find the port")?;
+    let consumer = subject
+        .start_with(&env, |settings| {
+            settings.retry_for = Some(Duration::from_secs(3600));
+            settings.variable = Some(("METRICS_PORT", port.to_owned()));
+        })
+        .await?;
+    watcher.wait_value("postrider_inbox_duplicates_total == 0").await?;
+    let own = |id: &str, kind| Message { headers: aggregate(id), ..typed(id, kind) };
+    let failing = (0..25).map(|number| own(&format!("F-{number}"), "fail"));
+    env.send(failing.chain([own("P", "poison")]).chain((0..50).map(|_| message("E-1")))).await?;
+    for alert in ["Duplicates", "Retries", "Stopped", "NearlyFull"] {
+        watcher.wait_alert(alert).await?;
+    }
+    for fact in ["duplicates_total == 49", "deferred_total == 26", "stopped_total == 1"] {
+        watcher.wait_value(&format!("postrider_inbox_{fact}")).await?;
+    }
+    watcher.expect_dashboard().await?;
+
+    consumer.stop().await?;
+    env.execute("select postrider.inbox_retry(min(number)) from postrider.inbox_deferred").await?;
+    for alert in ["Overdue", "Failed"] {
+        watcher.wait_alert(alert).await?;
+    }
+
+    // An inbox of 0.3.0 has no such table.
+    env.execute("drop table postrider.inbox_deferred cascade").await?;
+    watcher
+        .wait_value("postrider_inbox_open_messages unless on (namespace) postrider_inbox_deferred_messages")
+        .await
+}
+
+#[tokio::test]
+async fn every_loop_raises_the_inbox_alerts() -> Result<()> {
+    let loops = Loop::selected()?;
+    let names: Vec<_> = loops.iter().map(|kind| format!("{kind:?}")).collect();
+    let namespaces: Vec<_> = names.iter().flat_map(|name| [name.as_str(); 2]).collect();
+    let rules = Path::new(DIST).join("prometheus/postrider.rules.yml");
+    let prometheus = &Prometheus::with_namespaces(&rules, &namespaces).await?;
+    let runs = loops.iter().zip(&names).enumerate().map(async |(number, (kind, namespace))| {
+        let watcher = Watcher { prometheus, namespace, target: 2 * number };
+        raise_alerts(*kind, &watcher).await.err().map(|error| format!("{namespace}: {error:#}"))
+    });
+    let failures: Vec<_> = join_all(runs).await.into_iter().flatten().collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
