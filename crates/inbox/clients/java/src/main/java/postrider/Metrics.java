@@ -36,7 +36,7 @@ class Metrics {
     }
 
     static Metrics of(String consumer, String queue) {
-        return Tracing.INSTALLED ? Api.create(consumer, queue) : NONE;
+        return Tracing.INSTALLED ? new WhenRegistered(consumer, queue) : NONE;
     }
 
     void count(Counter counter) {}
@@ -47,6 +47,58 @@ class Metrics {
 
     /** Calls must not overlap. The first one creates the series. */
     void connected(boolean now) {}
+
+    /** Starts to report at the first event after the application has registered its SDK. */
+    private static final class WhenRegistered extends Metrics {
+        private final String consumer;
+        private final String queue;
+        private Metrics target = NONE;
+        private int running;
+        /** Null for a processor, which has no such series. */
+        private Boolean isConnected;
+
+        WhenRegistered(String consumer, String queue) {
+            this.consumer = consumer;
+            this.queue = queue;
+            target();
+        }
+
+        private synchronized Metrics target() {
+            if (target == NONE && GlobalTelemetry.isSet()) {
+                target = Api.create(consumer, queue);
+                for (int i = 0; i < running; i++) {
+                    target.handlerStarted();
+                }
+                if (isConnected != null) {
+                    target.connected(isConnected);
+                }
+            }
+            return target;
+        }
+
+        @Override
+        void count(Counter counter) {
+            target().count(counter);
+        }
+
+        @Override
+        synchronized void handlerStarted() {
+            target().handlerStarted();
+            running++;
+        }
+
+        @Override
+        synchronized void handlerEnded(long nanos) {
+            target().handlerEnded(nanos);
+            running--;
+        }
+
+        @Override
+        synchronized void connected(boolean now) {
+            target().connected(now);
+            isConnected = now;
+        }
+    }
 
     /** This class is loaded only if OpenTelemetry is there. */
     private static final class Api extends Metrics {

@@ -1,6 +1,5 @@
 package postrider;
 
-import io.opentelemetry.api.GlobalOpenTelemetry;
 import io.opentelemetry.api.trace.Span;
 import io.opentelemetry.api.trace.SpanContext;
 import io.opentelemetry.api.trace.SpanKind;
@@ -47,7 +46,7 @@ final class Tracing {
             var parts = TRACEPARENT.matcher(String.valueOf(message.headers().get("traceparent")));
             var parent = !parts.matches() ? SpanContext.getInvalid() : SpanContext.createFromRemoteParent(
                     parts.group(1), parts.group(2), TraceFlags.fromHex(parts.group(3), 0), TraceState.getDefault());
-            var span = GlobalOpenTelemetry.getTracer("postrider")
+            var span = GlobalTelemetry.getOrNoop().getTracer("postrider")
                     .spanBuilder("process " + (queue.isEmpty() ? consumer : queue))
                     .setParent(Context.current().with(Span.wrap(parent)))
                     .setSpanKind(SpanKind.CONSUMER)

@@ -204,11 +204,31 @@ class ProcessorTest {
     }
 
     @Test
-    void spansAndMetricsReachTheSdk() throws Exception {
-        int port;
-        try (var free = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
-            port = free.getLocalPort();
+    void theSdkCanBeRegisteredAfterTheFirstMessage() throws Exception {
+        processor.process(message("1", null), succeed);
+        var spans = new Spans();
+        int port = freePort();
+        var sdk = Telemetry.serve(port, SimpleSpanProcessor.create(spans));
+        try (sdk) {
+            processor.process(message("2", null), succeed);
+            try (var body = URI.create("http://127.0.0.1:" + port + "/metrics").toURL().openStream()) {
+                assertEquals(1, new String(body.readAllBytes()).lines()
+                        .filter(line -> line.matches("postrider_inbox_handled_total.* 1\\.0")).count());
+            }
+        } finally {
+            GlobalOpenTelemetry.resetForTest();
         }
+    }
+
+    private static int freePort() throws Exception {
+        try (var free = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
+            return free.getLocalPort();
+        }
+    }
+
+    @Test
+    void spansAndMetricsReachTheSdk() throws Exception {
+        int port = freePort();
         var spans = new Spans();
         var sdk = Telemetry.serve(port, SimpleSpanProcessor.create(spans));
         String page;

@@ -1,6 +1,5 @@
 package postrider;
 
-import io.opentelemetry.api.GlobalOpenTelemetry;
 import io.opentelemetry.exporter.prometheus.PrometheusHttpServer;
 import io.opentelemetry.sdk.OpenTelemetrySdk;
 import io.opentelemetry.sdk.metrics.SdkMeterProvider;
@@ -18,7 +17,6 @@ final class Telemetry {
 
     static OpenTelemetrySdk serve(int port, SpanProcessor spans) {
         var exporter = PrometheusHttpServer.builder().setHost("127.0.0.1").setPort(port).build();
-        GlobalOpenTelemetry.resetForTest();
         return OpenTelemetrySdk.builder()
                 .setMeterProvider(SdkMeterProvider.builder().registerMetricReader(exporter).build())
                 .setTracerProvider(SdkTracerProvider.builder().addSpanProcessor(spans).build())
