@@ -48,7 +48,7 @@ foreach (var id in nameless)
 }
 string[] quarantined =
 [
-    """{"a": {}}""", """{"a": []}""", """{"CC": "x"}""", """{"BCC": null}""", "[]", "{",
+    """{"CC": "x"}""", """{"BCC": null}""", "[]", "{",
     $$"""{"{{new string('é', 128)}}": 1}""", $$"""{"a": "{{new string('x', 1 << 20)}}"}""",
 ];
 foreach (var headers in quarantined)
@@ -56,6 +56,12 @@ foreach (var headers in quarantined)
     await Refused<ArgumentException>("header", () => Outbox.EmitAsync(transaction, placed with { HeadersJson = headers }));
 }
 await Outbox.EmitAsync(transaction, placed with { HeadersJson = """{"a": null, "b": 1.5, "postrider_dropped": []}""" });
+
+// Nested headers are a warning, because the relay can be configured to drop them.
+using var warnings = new StringWriter();
+Trace.Listeners.Add(new TextWriterTraceListener(warnings));
+await Outbox.EmitAsync(transaction, placed with { HeadersJson = """{"a": {}, "CC": [], "postrider_dropped": []}""" });
+Equal(2, warnings.ToString().Split("is nested").Length - 1);
 transaction.Rollback();
 Equal("0", db.Execute("select count(*) from postrider.outbox"));
 

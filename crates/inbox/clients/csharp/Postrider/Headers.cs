@@ -1,3 +1,4 @@
+using System.Diagnostics;
 using System.Text;
 using System.Text.Json;
 
@@ -15,7 +16,7 @@ internal static class Headers
         "payload_null", "traceparent",
     ];
 
-    /// <summary>Throws if the relay would quarantine an event with these headers.</summary>
+    /// <summary>Throws if no configuration of the relay accepts these headers, and warns about nested ones.</summary>
     internal static void Check(string? json)
     {
         Dictionary<string, JsonElement> headers = [];
@@ -40,6 +41,16 @@ internal static class Headers
 
     private static long CheckedSize(string name, JsonElement value)
     {
+        var isReserved = Reserved.Contains(name) || name.StartsWith("postrider_", StringComparison.Ordinal);
+        // With message.flat_headers, the relay drops nested values before it checks the rest.
+        if (value.ValueKind is JsonValueKind.Object or JsonValueKind.Array)
+        {
+            if (isReserved) return 0;
+            Trace.TraceWarning(
+                $"The header \"{name}\" is nested, so the relay quarantines the event unless message.flat_headers is "
+                + "set. Pass a string, a number or a boolean, or move the value to the payload.");
+            return 0;
+        }
         var size = Encoding.UTF8.GetByteCount(name);
         if (size > 255) throw new ArgumentException($"A header's name has {size} bytes, but AMQP allows only 255.");
         if (name is "CC" or "BCC")
@@ -47,13 +58,7 @@ internal static class Headers
             throw new ArgumentException(
                 $"The header {name} would make RabbitMQ route copies of the message. Use another name.");
         }
-        if (Reserved.Contains(name) || name.StartsWith("postrider_", StringComparison.Ordinal)) return 0;
-        return value.ValueKind switch
-        {
-            JsonValueKind.Object or JsonValueKind.Array => throw new ArgumentException(
-                $"The header \"{name}\" is nested. Pass a string, a number or a boolean, or move it to the payload."),
-            JsonValueKind.String => size + Encoding.UTF8.GetByteCount(value.GetString()!),
-            _ => size,
-        };
+        if (isReserved) return 0;
+        return value.ValueKind == JsonValueKind.String ? size + Encoding.UTF8.GetByteCount(value.GetString()!) : size;
     }
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"log"
 	"log/slog"
 	"strings"
 	"sync"
@@ -138,13 +139,23 @@ func TestTheLogAndTheSpanShowWhereAHandlerFailed(t *testing.T) {
 func TestHeadersThatWouldBeQuarantinedAreRefused(t *testing.T) {
 	event := placed
 	for name, value := range map[string]any{
-		"list": []int{}, "struct": struct{}{}, "CC": "x", "BCC": nil, strings.Repeat("n", 256): 1, "big": strings.Repeat("x", 1<<20),
+		"CC": "x", "BCC": nil, strings.Repeat("n", 256): 1, "big": strings.Repeat("x", 1<<20),
 	} {
 		event.Headers = map[string]any{name: value}
 		contains(t, fmt.Sprint(errorOf(outbox.Emit(ctx, nil, event))), "header") // A statement would panic.
 	}
 	event.Headers = map[string]any{"time": time.Now(), "null": nil, "number": 1.5, "postrider_dropped": []int{}}
 	must(outbox.Emit(ctx, must(connect(t).Begin(ctx)), event))
+}
+
+func TestANestedHeaderIsAWarning(t *testing.T) {
+	var output strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&output) // The default logger of slog writes here.
+	event := placed
+	event.Headers = map[string]any{"user": struct{}{}, "CC": []string{strings.Repeat("x", 1<<20)}}
+	must(outbox.Emit(ctx, must(connect(t).Begin(ctx)), event))
+	contains(t, output.String(), `"user" is nested`, `"CC" is nested`, "message.flat_headers")
 }
 
 func TestATransactionThatHasEndedIsRefused(t *testing.T) {

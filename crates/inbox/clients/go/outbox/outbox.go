@@ -27,7 +27,7 @@ type Event struct {
 
 	ID           string
 	EventVersion int32
-	// Headers must have strings, numbers, booleans or nil as values after encoding/json has encoded them.
+	// Headers should have strings, numbers, booleans or nil as values after encoding/json has encoded them.
 	Headers      map[string]any
 	OccurredAt   time.Time
 	AggregateSeq int64
@@ -131,7 +131,7 @@ func (e Event) write(ctx context.Context, dueAt time.Time, timer *string, queryR
 	if err != nil {
 		return "", fmt.Errorf("encode the payload: %w", err)
 	}
-	headers, err := encodeHeaders(e.Headers)
+	headers, err := encodeHeaders(ctx, e.Headers)
 	if err != nil {
 		return "", err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"postrider/inbox"
+	"postrider/internal/header"
 )
 
 // Event is an event in the outbox. It may gain fields.
@@ -36,10 +37,10 @@ type Event struct {
 }
 
 // Install creates the outbox and the inbox, or brings them up to date. A Go module cannot contain the SQL, so pass
-// the output of `postrider sql schema` and `postrider sql inbox`.
+// schema.sql, inbox.sql and inbox_deferred.sql, in this order. `postrider sql NAME` prints each file.
 func Install(ctx context.Context, db any, scripts ...string) error {
 	if len(scripts) == 0 {
-		return errors.New("pass the output of `postrider sql schema` and `postrider sql inbox`")
+		return errors.New("pass schema.sql, inbox.sql and inbox_deferred.sql: `postrider sql NAME` prints each file")
 	}
 	// The scripts are encoded, so that no driver finds placeholders in them.
 	return run(ctx, db, fmt.Sprintf(`do $$ begin perform pg_advisory_xact_lock(1886352246, 0);
@@ -79,6 +80,9 @@ func Emitted(ctx context.Context, db any) ([]Event, error) {
 	events := make([]Event, len(rows))
 	for i, r := range rows {
 		events[i] = r.event()
+		if err := events[i].requireFlat(); err != nil {
+			return nil, err
+		}
 	}
 	return events, nil
 }
@@ -93,6 +97,9 @@ func Deliver(ctx context.Context, databaseURL string, in inbox.Inbox, e Event, h
 
 // DeliverWith is like [Deliver], for a handler of [inbox.Inbox.ConsumeWith].
 func DeliverWith(ctx context.Context, databaseURL string, in inbox.Inbox, e Event, handler inbox.HandlerOf[pgx.Tx]) (inbox.Verdict, error) {
+	if err := e.requireFlat(); err != nil {
+		return "", err
+	}
 	processor, err := in.NewProcessorWith(options(databaseURL))
 	if err != nil {
 		return "", err
@@ -103,11 +110,30 @@ func DeliverWith(ctx context.Context, databaseURL string, in inbox.Inbox, e Even
 
 // DeliverIn is like [Deliver], but uses the transactions of database/sql or an ORM.
 func DeliverIn[T any](ctx context.Context, database inbox.Database[T], in inbox.Inbox, e Event, handler inbox.HandlerOf[T]) (inbox.Verdict, error) {
+	if err := e.requireFlat(); err != nil {
+		return "", err
+	}
 	processor, err := inbox.NewProcessorIn(in, database, options(""))
 	if err != nil {
 		return "", err
 	}
 	return processor.ProcessOnce(ctx, e.Message, handler)
+}
+
+// requireFlat refuses an event that a relay with the default configuration quarantines for a nested header.
+func (e Event) requireFlat() error {
+	if e.ID == "" {
+		return nil // The test has built a message, which need not come from the relay.
+	}
+	for name, value := range e.Message.Headers {
+		switch value.(type) {
+		case map[string]any, []any:
+			if !header.IsReserved(name) {
+				return fmt.Errorf("event %s (%s): %s", e.ID, e.EventType, header.DescribeNested(name))
+			}
+		}
+	}
+	return nil
 }
 
 // options turns the log off, because every error is returned.

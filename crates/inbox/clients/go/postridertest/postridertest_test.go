@@ -88,4 +88,15 @@ func TestAnEventFromItsProducerToItsConsumer(t *testing.T) {
 	if runs != 2 || deferred != 0 {
 		t.Fatalf("the handler ran %d times, and %d messages are deferred", runs, deferred)
 	}
+
+	_, err = db.Exec(`select postrider.emit('cart', '1', 'left', '{}', headers => '{"user": {"id": 1}}')`)
+	check(t, err)
+	_, emitErr := postridertest.Emitted(ctx, db)
+	events[1].Message.Headers["user"] = []any{}
+	_, deliverErr := postridertest.Deliver(ctx, url, worker, events[1], count)
+	for _, err := range []error{emitErr, deliverErr} {
+		if err == nil || !strings.Contains(err.Error(), `"user" is nested`) {
+			t.Fatalf("a nested header: %v", err)
+		}
+	}
 }

@@ -10,6 +10,7 @@ import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type P
 import { asQueryable, type Transaction } from './orms';
 import { Runner } from './runner';
 import { Job } from './scheduler';
+import { describeNested } from './values';
 
 /** An event in the outbox. */
 export interface EmittedEvent {
@@ -76,6 +77,7 @@ export async function reset(client: Transaction): Promise<void> {
 export async function emitted(client: Transaction): Promise<EmittedEvent[]> {
   const query = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e";
   const rows: Row[] = JSON.parse(await fetch(asQueryable(client), [query]));
+  for (const row of rows) requireFlat(row.id, row.event_type, row.headers);
   return rows.map((row) => ({
     id: row.id,
     aggregateType: row.aggregate_type,
@@ -99,6 +101,11 @@ export async function emitted(client: Transaction): Promise<EmittedEvent[]> {
   }));
 }
 
+function requireFlat(id: string, eventType: string, headers: object = {}): void {
+  const problem = describeNested(headers);
+  if (problem) throw new Error(`event ${id} (${eventType}): ${problem}`);
+}
+
 /** AMQP has no timestamps before 1970. */
 function asTimestamp(time: unknown): number | undefined {
   const seconds = Math.floor(Date.parse(`${time}`) / 1000);
@@ -116,6 +123,7 @@ export async function deliver<T = ClientBase>(
   event: EmittedEvent | (Message & Properties),
   handler: Handler<T>,
 ): Promise<Outcome> {
+  if ('message' in event) requireFlat(event.id, event.eventType, event.message.headers);
   const message = 'message' in event ? event.message : event;
   const job = new Job(message);
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);

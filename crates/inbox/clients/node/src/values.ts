@@ -45,7 +45,7 @@ export function checkTime(name: string, time: unknown, hint = ''): void {
   throw unexpected(`a valid Date as ${name}${hint}`, time);
 }
 
-/** Returns the headers as JSON, and throws if the relay would quarantine the event for them. */
+/** Returns the headers as JSON. Throws if the relay can never accept them, and warns about nested ones. */
 export function checkedHeaders(headers: unknown): string {
   const text = asText(headers) as string;
   const members: unknown = JSON.parse(text) ?? {};
@@ -53,17 +53,34 @@ export function checkedHeaders(headers: unknown): string {
     throw unexpected('an object as headers', members);
   let bytes = 0;
   for (const [name, value] of Object.entries(members as object)) {
-    const problem = headerProblem(name, value);
+    // With message.flat_headers, the relay drops nested values before it checks the rest.
+    if (isNested(value)) continue;
+    const problem = headerProblem(name);
     if (problem) throw new TypeError(`the header ${JSON.stringify(name.slice(0, 50))} ${problem}`);
     bytes += Buffer.byteLength(name + JSON.stringify(value)) + HEADER_OVERHEAD;
   }
   if (bytes > HEADER_BYTES_MAX) throw new TypeError('the headers exceed 1 MiB: move the data to the payload');
+  const nested = describeNested(members as object);
+  if (nested) process.emitWarning(nested);
   return text;
 }
 
-function headerProblem(name: string, value: unknown): string | undefined {
+function headerProblem(name: string): string | undefined {
   if (Buffer.byteLength(name) > 255) return 'has a name of more than 255 bytes: shorten it';
   if (name === 'CC' || name === 'BCC') return 'would make the broker route copies of the message: rename it';
-  const isNested = typeof value === 'object' && value !== null && !RESERVED.test(name);
-  return isNested ? 'is nested: pass a string, a number or a boolean, or move it to the payload' : undefined;
+  return undefined;
+}
+
+/** Describes the first header that the relay accepts only with `message.flat_headers`. */
+export function describeNested(headers: object): string | undefined {
+  const found = Object.entries(headers).find(([name, value]) => isNested(value) && !RESERVED.test(name));
+  if (!found) return undefined;
+  return (
+    `the header ${JSON.stringify(found[0])} is nested, so the relay quarantines the event unless ` +
+    'message.flat_headers is set: pass a string, a number or a boolean, or move the value to the payload'
+  );
+}
+
+function isNested(value: unknown): boolean {
+  return typeof value === 'object' && value !== null;
 }

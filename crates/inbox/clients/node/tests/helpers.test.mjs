@@ -173,8 +173,6 @@ test('events inherit the ids of their own handler only', async (t) => {
 
 test('what the relay would quarantine is refused before any statement', async () => {
   for (const [fields, expected] of [
-    [{ headers: { a: { b: 1 } } }, /"a" is nested/],
-    [{ headers: { a: [1] } }, /"a" is nested/],
     [{ headers: { BCC: 'q' } }, /route copies/],
     [{ headers: { ['é'.repeat(128)]: 1 } }, /255 bytes/],
     [{ headers: { a: 'x'.repeat(2 ** 20) } }, /1 MiB/],

@@ -38,6 +38,21 @@ test('a test message has the properties of the relay, and its handler passes its
   assert.deepEqual([next.correlationId, next.headers.causation_id], ['C-1', id]);
 });
 
+test('a nested header is a warning in emit and an error in a test', async (t) => {
+  const warn = t.mock.method(process, 'emitWarning', () => {});
+  const placed = { aggregateType: 'order', aggregateId: 1, eventType: 'placed', payload: {} };
+  await emit(db, { ...placed, headers: { postrider_dropped: [] } });
+  const [event] = await emitted(db);
+  event.message.headers.user = {};
+  await assert.rejects(deliver(db, 'worker', event, write), /"user" is nested/);
+  for (const headers of [{ user: { id: 1 } }, { CC: ['x'.repeat(2 ** 20)] }]) {
+    await emit(db, { ...placed, headers });
+    assert.match(warn.mock.calls.at(-1).arguments[0], /is nested.*message.flat_headers/);
+  }
+  assert.equal(warn.mock.callCount(), 2);
+  await assert.rejects(emitted(db), /"user" is nested/);
+});
+
 test('an event has one effect until a reset', async () => {
   await emit(db, { aggregateType: 'order', aggregateId: 1, eventType: 'placed', payload: {} });
   const [event] = await emitted(db);

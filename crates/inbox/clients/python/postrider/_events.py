@@ -2,6 +2,7 @@
 
 import json
 import re
+import warnings
 from collections.abc import Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -94,21 +95,35 @@ def _due(due_at: object) -> tuple[str, object]:
 
 
 def _headers(headers: object) -> str:
-    """Refuses headers for which the relay would quarantine the event."""
+    """Refuses headers that no configuration of the relay accepts, and warns about nested ones."""
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers must be a dict, got {type(headers).__qualname__}")
     text = _json(dict(headers))
-    members = json.loads(text)
-    for name, value in members.items():
+    parsed = json.loads(text)
+    # With message.flat_headers, the relay drops nested values before it checks the rest.
+    members = {name: value for name, value in parsed.items() if not isinstance(value, dict | list)}
+    for name in members:
         if name in ("CC", "BCC"):
             raise ValueError(f"RabbitMQ routes by the header {name!r}: choose another name")
         if len(name.encode()) > 255:
             raise ValueError(f"the name of the header {name[:40]!r}... is longer than 255 bytes")
-        if isinstance(value, dict | list) and name not in _RESERVED and not name.startswith("postrider_"):
-            raise ValueError(f"the header {name!r} is nested: pass a string, a number or a boolean")
     if len(json.dumps(members, ensure_ascii=False).encode()) > _MOST_HEADER_BYTES:
         raise ValueError("the headers are larger than 1 MiB: move the data into the payload")
+    if problem := describe_nested(parsed):
+        warnings.warn(problem, RuntimeWarning, stacklevel=4)
     return text
+
+
+def describe_nested(headers: Mapping[str, object]) -> str | None:
+    """Describes the first header that the relay accepts only with `message.flat_headers`."""
+    for name, value in headers.items():
+        if isinstance(value, dict | list) and name not in _RESERVED and not name.startswith("postrider_"):
+            return (
+                f"the header {name!r} is nested, so the relay quarantines the event unless"
+                " message.flat_headers is set: pass a string, a number or a boolean,"
+                " or move the value to the payload"
+            )
+    return None
 
 
 def _json(value: object) -> str:

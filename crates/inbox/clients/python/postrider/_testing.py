@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from . import _sql
+from . import _events, _sql
 from ._model import Message, Outcome, with_original_route
 from ._scheduler import Job
 
@@ -59,7 +59,13 @@ def install_statement() -> str:
 
 
 def read_events(text: str) -> list[Event]:
-    return [_event(row) for row in json.loads(text)]
+    return [_publishable(_event(row)) for row in json.loads(text)]
+
+
+def _publishable(event: Event) -> Event:
+    if problem := _events.describe_nested(event.message.headers):
+        raise ValueError(f"event {event.id} ({event.event_type}): {problem}")
+    return event
 
 
 def _event(row: dict[str, Any]) -> Event:
@@ -119,7 +125,7 @@ def sessions_like(session: Any) -> Any:
 def new_job(event: Event | Message) -> Job:
     if not isinstance(event, Event | Message):
         raise TypeError(f"expected an Event from emitted() or a Message, got {type(event).__qualname__}")
-    return Job(event.message if isinstance(event, Event) else with_original_route(event))
+    return Job(_publishable(event).message if isinstance(event, Event) else with_original_route(event))
 
 
 def outcome(job: Job, raised: list[Exception]) -> Outcome:

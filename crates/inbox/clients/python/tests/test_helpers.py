@@ -103,8 +103,6 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         await result(self.db.close())
         good = {"aggregate_type": "order", "aggregate_id": 1, "event_type": "placed", "payload": {}}
         for text, bad in (
-            ("nested", {"headers": {"user": {"id": 1}}}),
-            ("nested", {"headers": {"tags": ("a",)}}),
             ("routes by", {"headers": {"BCC": None}}),
             ("255 bytes", {"headers": {"é" * 128: 1}}),
             ("1 MiB", {"headers": {"large": "x" * 2**20}}),

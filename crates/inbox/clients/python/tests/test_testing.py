@@ -66,6 +66,20 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         now = await result((await self.execute("select floor(extract(epoch from now()))")).fetchone())
         self.assertEqual((message.timestamp, message.app_id), (now[0], "postrider"))
 
+    async def test_a_nested_header_is_a_warning_in_emit_and_an_error_in_a_test(self):
+        await result(self.api.emit(self.db, "order", 1, "placed", {}, headers={"postrider_dropped": []}))
+        (event,) = await result(self.testing.emitted(self.db))
+        event.message.headers["user"] = {}
+        with self.assertRaisesRegex(ValueError, "'user' is nested"):
+            await self.deliver(event)
+        for function in (self.api.emit, self.api.schedule):
+            for headers in ({"user": {"id": 1}}, {"CC": ("x" * 2**20,)}):
+                with self.assertWarnsRegex(RuntimeWarning, "is nested.*message.flat_headers") as caught:
+                    await result(function(self.db, "order", 1, "placed", {}, due_at=DUE, headers=headers))
+                self.assertIn("test_", caught.filename)
+        with self.assertRaisesRegex(ValueError, "is nested"):
+            await result(self.testing.emitted(self.db))
+
     async def test_an_event_has_one_effect_until_a_reset(self):
         await result(self.api.emit(self.db, "order", 1, "placed", {}))
         [event] = await result(self.testing.emitted(self.db))

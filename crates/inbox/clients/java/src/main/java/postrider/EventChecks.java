@@ -1,5 +1,6 @@
 package postrider;
 
+import java.lang.System.Logger.Level;
 import java.nio.charset.StandardCharsets;
 import java.util.List;
 import java.util.Map;
@@ -31,7 +32,7 @@ final class EventChecks {
         }
     }
 
-    /** Refuses headers for which the relay would quarantine the event. */
+    /** Refuses headers that no configuration of the relay accepts, and warns about nested ones. */
     static void checkHeaders(Object json) {
         Object parsed;
         try {
@@ -49,6 +50,13 @@ final class EventChecks {
         for (var header : headers.entrySet()) {
             var name = (String) header.getKey();
             var value = header.getValue();
+            if (value instanceof Map || value instanceof List) {
+                // With message.flat_headers, the relay drops nested values before it checks the rest.
+                if (!isReserved(name)) {
+                    System.getLogger("postrider").log(Level.WARNING, describeNested(name));
+                }
+                continue;
+            }
             if (bytes(name) > 255) {
                 throw new IllegalArgumentException("a header's name has " + bytes(name) + " bytes, the limit is 255");
             }
@@ -56,16 +64,20 @@ final class EventChecks {
                 throw new IllegalArgumentException(
                         "the header " + name + " would make RabbitMQ route copies of the message: use another name");
             }
-            if ((value instanceof Map || value instanceof List) && !RESERVED.contains(name)
-                    && !name.startsWith("postrider_")) {
-                throw new IllegalArgumentException("the header " + name + " is nested: use a string, a number or a"
-                        + " boolean, or move the value to the payload");
-            }
             size += bytes(name) + bytes(String.valueOf(value)) + HEADER_OVERHEAD;
         }
         if (size > MAX_HEADER_BYTES) {
             throw new IllegalArgumentException("the headers exceed 1 MiB: move the large values to the payload");
         }
+    }
+
+    static boolean isReserved(String name) {
+        return RESERVED.contains(name) || name.startsWith("postrider_");
+    }
+
+    static String describeNested(String name) {
+        return "the header " + name + " is nested, so the relay quarantines the event unless message.flat_headers is"
+                + " set: use a string, a number or a boolean, or move the value to the payload";
     }
 
     private static boolean hasOwnText(Object value) {

@@ -43,7 +43,7 @@ public final class Outbox {
      * JSON text. {@code traceparent} defaults to the current span of OpenTelemetry. On a handler's thread,
      * {@code correlation_id} defaults to the message's correlation id, and {@code causation_id} to its id.
      *
-     * @throws IllegalArgumentException if the relay would quarantine the event because of its headers
+     * @throws IllegalArgumentException if no configuration of the relay accepts the headers
      */
     public static UUID emit(Connection database, String aggregateType, Object aggregateId, String eventType,
             String payloadJson, Map<String, ?> columns) throws SQLException {

@@ -15,6 +15,7 @@ import java.util.Date;
 import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
 
@@ -82,12 +83,17 @@ public final class Testing {
      * thrown at once, after the handler's work has been rolled back.
      */
     public static Verdict deliver(Connection database, Inbox inbox, Event event, Handler handler) throws Exception {
-        return deliver(on(database), inbox, event.message(), handler);
+        return deliver(on(database), inbox, event, handler);
     }
 
     /** Like the method above, in the transactions of an adapter such as {@link SpringTransactions}. */
     public static Verdict deliver(Transactions transactions, Inbox inbox, Event event, Handler handler)
             throws Exception {
+        event.message().headers().forEach((name, value) -> {
+            if (value instanceof Map || value instanceof List) {
+                refuseNested(event.id(), name);
+            }
+        });
         return deliver(transactions, inbox, event.message(), handler);
     }
 
@@ -150,6 +156,9 @@ public final class Testing {
     private static Message message(ResultSet row) throws SQLException {
         var headers = new HashMap<String, Object>();
         for (var header : (String[][]) row.getArray("header_list").getArray()) {
+            if (header[1].equals("object") || header[1].equals("array")) {
+                refuseNested(row.getString("id"), header[0]);
+            }
             headers.put(header[0], headerValue(header[0], header[1], header[2]));
         }
         var id = row.getString("id");
@@ -160,6 +169,12 @@ public final class Testing {
         var body = Objects.toString(row.getString("body"), "").getBytes(StandardCharsets.UTF_8);
         return new Message(id, type, headers, body, properties,
                 new Envelope(0, false, row.getString("exchange"), row.getString("routing_key")));
+    }
+
+    private static void refuseNested(Object eventId, String header) {
+        if (!EventChecks.isReserved(header)) {
+            throw new IllegalStateException("event " + eventId + ": " + EventChecks.describeNested(header));
+        }
     }
 
     /** The relay sends whole seconds, and nothing for a time before 1970 or for infinity. */

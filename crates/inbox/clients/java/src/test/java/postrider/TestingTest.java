@@ -9,6 +9,8 @@ import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.Date;
 import java.util.List;
+import java.util.Map;
+import java.util.logging.Logger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -71,6 +73,23 @@ class TestingTest {
         Testing.deliver(db, inbox, cause, (message, database) -> Outbox.emit(database, "bill", 1, "sent", "{}"));
         var ids = new Query("select correlation_id, causation_id from postrider.outbox where event_type = 'sent'");
         assertEquals(List.of("C-1", cause.id().toString()), List.of(ids.fetch(db)));
+    }
+
+    @Test
+    void aNestedHeaderIsAWarningInEmitAndAnErrorInATest() throws SQLException {
+        var warnings = new ArrayList<String>();
+        var logger = Logger.getLogger("postrider");
+        logger.setFilter(line -> !warnings.add(line.getMessage()));
+        try {
+            Outbox.emit(db, "order", 1, "placed", "{}", Map.of("headers", "{\"postrider_dropped\": []}"));
+            assertEquals(1, Testing.emitted(db).size());
+            Outbox.emit(db, "order", 1, "placed", "{}", Map.of("headers", "{\"user\": {}}"));
+        } finally {
+            logger.setFilter(null);
+        }
+        assertEquals(List.of(EventChecks.describeNested("user")), warnings);
+        var error = assertThrows(IllegalStateException.class, () -> Testing.emitted(db));
+        assertEquals(warnings.get(0), error.getMessage().split(": ", 2)[1]);
     }
 
     @Test
