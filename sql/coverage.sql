@@ -656,6 +656,55 @@ begin
 end
 $$;
 
+-- Returns a value that changes with the cluster, when the slot is recorded again, and when a relay of an earlier release
+-- starts. Those releases do not know postrider.acknowledgement, but they all change delivered_lsn.
+create or replace function postrider.position_origin(slot_name text) returns text
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    return (select concat_ws('/', system_identifier, extract(epoch from created_at), delivered_lsn)
+        from postrider.relay where slot = slot_name);
+end
+$$;
+
+-- Returns the stored position of a slot, or null if it has none from this server's history.
+create or replace function postrider.stored_position(slot_name text) returns pg_lsn
+language plpgsql stable security definer set search_path = pg_catalog, pg_temp set row_security = off
+set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off
+set jit = off as $$
+begin
+    return (select case when written_by = xmin and origin = postrider.position_origin(slot_name) then lsn end
+        from postrider.acknowledgement where slot = slot_name order by lsn desc limit 1);
+end
+$$;
+
+-- Stores a position, or the stored one again if that is higher. It may be called by any role that may update
+-- postrider.relay, so that roles which were set up for an earlier release need no further grant.
+create or replace function postrider.store_position(slot_name text, delivered pg_lsn) returns void
+language plpgsql security definer set search_path = pg_catalog, pg_temp set row_security = off
+set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off
+set jit = off as $$
+begin
+    if not has_table_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user), 'postrider.relay', 'update') then
+        raise insufficient_privilege using message = 'permission denied for table relay';
+    end if;
+    -- Earlier releases would take acknowledged_lsn for the slot's limit. One of release 0.1 starts by setting
+    -- delivered_lsn to the slot's position, which must therefore be another value.
+    update postrider.relay set acknowledged_lsn = null, delivered_lsn = delivered - 1
+    where slot = slot_name and (acknowledged_lsn is not null or postrider.stored_position(slot_name) is null);
+    -- This is one statement, so that it cannot delete a higher position that it has not seen.
+    with replaced as (
+        delete from postrider.acknowledgement where slot = slot_name and lsn >= least(delivered,
+            (select lsn from postrider.acknowledgement where slot = slot_name order by lsn desc limit 1))
+        returning lsn, origin, written_by = xmin as is_own)
+    insert into postrider.acknowledgement (slot, lsn, origin)
+    select slot_name, greatest(delivered, (select max(r.lsn) from replaced r where r.is_own and r.origin = o.origin)), o.origin
+    from postrider.position_origin(slot_name) o (origin);
+    if not found then
+        raise exception 'the statement had no effect; look for a rule or a trigger on postrider.acknowledgement';
+    end if;
+end
+$$;
+
 -- For each relay and each table or partition that it reads, returns the transaction ID below which the relay has
 -- delivered or quarantined every row. A row may be deleted only if that holds for all relays. "held" says why the ID
 -- will not advance by itself. The caller may know that all transactions below known_xid ended before known_lsn.
@@ -681,12 +730,13 @@ begin
                 else greatest(0, r.confirmed_xid::text::bigint, postrider.full_xid(s.catalog_xmin),
                     case when s.confirmed_flush_lsn >= known_lsn then known_xid end) end as below
         from postrider.relay r cross join (select system_identifier::text from pg_control_system()) c (id)
-        -- A slot's position counts only if it is not beyond what a relay has stored. An earlier release does not update
-        -- acknowledged_lsn, so then the position counts only while the slot is being read.
+        -- A slot's position counts only if it is not beyond what a relay has stored. Releases 0.2 and 0.3 store it in
+        -- acknowledged_lsn. Release 0.1 stores nothing, so then the position counts only while the slot is being read.
         left join pg_replication_slots s on s.slot_name = r.slot and s.database = current_database()
             and s.wal_status <> 'lost' and r.timeline = current_timeline
             and coalesce(s.confirmed_flush_lsn <= coalesce(r.watermark,
-                case when r.acknowledged_lsn = r.delivered_lsn + 1 then r.acknowledged_lsn end), s.active)
+                case when r.acknowledged_lsn = r.delivered_lsn + 1 then r.acknowledged_lsn end,
+                case when r.source = 'wal' then postrider.stored_position(r.slot) end), s.active)
     loop
         tables := case when relay.slot = own_slot then own_tables end;
         if relay.source = 'polling' then
@@ -715,4 +765,5 @@ $$;
 grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
     postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below,
-    postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code to public;
+    postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,
+    postrider.position_origin, postrider.stored_position, postrider.store_position to public;

@@ -61,11 +61,12 @@ create table if not exists postrider.relay (
     gap_from          xid8,                 -- the transactions that span all open gaps: their rows may not
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
-    acknowledged_lsn  pg_lsn,               -- stored before each acknowledgement; valid while delivered_lsn is one lower
+    acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
     skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
-    resume            jsonb,                -- the last stored watermark and the history that it belongs to; streaming resumes there
-    existing_positions int8multirange       -- with polling, the positions of the events of the last backfill
+    resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
+    existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
+    written_at        timestamptz           -- set only by stamp_relay, to recognize a row that was copied from another server
 );
 
 -- Of a table that an earlier version made.
@@ -85,7 +86,67 @@ alter table postrider.relay
     add column if not exists replays jsonb,
     add column if not exists skipped jsonb,
     add column if not exists resume jsonb,
-    add column if not exists existing_positions int8multirange;
+    add column if not exists existing_positions int8multirange,
+    add column if not exists written_at timestamptz;
+
+-- The position that each relay last stored before acknowledging it, up to ten times per second. Each position is a new
+-- row that replaces the previous one. While an old snapshot keeps the deleted rows, the index still leads straight to the
+-- current one, whereas every version of an updated row would have to be read.
+create table if not exists postrider.acknowledgement (
+    slot       text collate "C" not null,
+    lsn        pg_lsn not null,         -- every event before it is delivered or quarantined
+    origin     text not null,           -- the state of postrider.relay that the position belongs to; see coverage.sql
+    written_by xid,                     -- the stamp; it differs from xmin after a restore, which fires no trigger
+    primary key (slot, lsn)
+) with (vacuum_truncate = false);
+
+-- Positions and transaction IDs are meaningful only in the history that wrote them. A standby, a base backup and a disk
+-- snapshot share that history up to the point where they were taken. Logical replication and other tools that copy rows
+-- do not, even if the system identifier and all OIDs are the same.
+--
+-- A trigger therefore stamps every row that is written. Postrider never assigns the stamp, so a write that brings its
+-- own is a copy.
+--
+-- A copied row of postrider.relay loses its checkpoint, and its ranges of transactions are widened to all rows. If it
+-- describes a slot, it gets the system identifier 0, so that every release treats it as another cluster's.
+create or replace function postrider.stamp_relay() returns trigger
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    if new.written_at is distinct from old.written_at then
+        new.confirmed_xid := '0';
+        new.skipped := (select jsonb_agg(s || '{"from": 0}') from jsonb_array_elements(new.skipped) s);
+        if new.gap_from is not null then
+            new.gap_from := '0';
+            new.gap_to := pg_current_xact_id();
+            new.gap_details := (select jsonb_agg(g || jsonb_build_object('from', 0, 'to', new.gap_to::text::bigint))
+                from jsonb_array_elements(new.gap_details) g);
+        end if;
+        if new.source = 'wal' then
+            new.system_identifier := '0';
+        end if;
+    end if;
+    new.written_at := clock_timestamp();
+    return new;
+end
+$$;
+create or replace trigger stamp before insert or update on postrider.relay
+    for each row execute function postrider.stamp_relay();
+alter table postrider.relay enable always trigger stamp;
+
+-- Stamps a row of postrider.acknowledgement, and discards a copied one.
+create or replace function postrider.stamp_acknowledgement() returns trigger
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    if new.written_by is not null then
+        return null;
+    end if;
+    new.written_by := pg_current_xact_id()::xid;
+    return new;
+end
+$$;
+create or replace trigger stamp before insert on postrider.acknowledgement
+    for each row execute function postrider.stamp_acknowledgement();
+alter table postrider.acknowledgement enable always trigger stamp;
 
 -- Events that the slot has passed without delivering them, each with its complete message. The states are:
 --

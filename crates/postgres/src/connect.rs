@@ -5,6 +5,7 @@ mod authentication;
 pub(crate) mod certificates;
 pub(crate) mod channel_binding;
 pub(crate) mod client;
+mod driver;
 pub(crate) mod encoding;
 pub(crate) mod foreign_code;
 pub(crate) mod hosts;

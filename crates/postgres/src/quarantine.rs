@@ -335,7 +335,7 @@ impl Transaction<'_> {
     /// Runs the task and commits.
     async fn run(self, task: &Task) -> Result<TaskResult, Error> {
         let output = self.perform(task).await?;
-        self.batch("commit").await?;
+        self.owner.admin.end(self.what, "commit").await?;
         Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
     }
 

@@ -25,7 +25,7 @@ mod traces;
 use std::process::ExitCode;
 
 use clap::Parser;
-use postrider_postgres::Error;
+use postrider_postgres::{Error, Server};
 use serde_json::json;
 
 use crate::cli::{Cli, Command};
@@ -85,7 +85,9 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     }
     // Use one thread, because passing an event between threads costs more than processing it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(dispatch(cli.command, loaded, recent))
+    let result = runtime.block_on(dispatch(cli.command, loaded, recent));
+    runtime.block_on(Server::finish_cancel_requests());
+    result
 }
 
 async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {

@@ -8,10 +8,11 @@ mod balancer;
 mod fixture;
 mod patroni;
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use testenv::oracle::{Fault, Truth, judge};
 use testenv::{LIMIT, Sql};
 
@@ -26,6 +27,9 @@ pub(crate) struct Arguments {
     /// Transactions per second
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     rate: u32,
+    /// Use Patroni's strict synchronous mode, and check that no successful commit is lost
+    #[arg(long)]
+    synchronous: bool,
     /// Install missing packages without asking
     #[arg(long)]
     yes: bool,
@@ -33,7 +37,8 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<()> {
     install::servers_and_languages(arguments.yes)?;
-    let mut fixture = Fixture::start(&workspace::build_relay(root)?, arguments.rate).await?;
+    let mut fixture =
+        Fixture::start(&workspace::build_relay(root)?, arguments.rate, arguments.synchronous).await?;
     let result = run_rounds(&mut fixture, arguments.rounds).await;
     let logs = root.join("target/failover");
     fixture.save_logs(&logs)?;
@@ -77,9 +82,14 @@ async fn verify(fixture: &mut Fixture) -> Result<()> {
     fixture.writer.stop().await?;
     let truth = Truth::of_ledger(&*Sql::connect(&fixture.admin_url).await?).await?;
     let deliveries = fixture.finish(&truth, LIMIT).await?;
+    if let Some(commits) = fixture.promised_commits() {
+        let surviving: HashSet<&str> = truth.events().map(|event| &*event.id).collect();
+        let lost: Vec<_> = commits.iter().filter(|id| !surviving.contains(id.as_str())).collect();
+        ensure!(lost.is_empty(), "keep the events of synchronous commits: a failover has lost {lost:?}");
+    }
     // A standby's copy of the slot lags behind the primary's, so acknowledged events may be sent again.
     let mut verdict = judge(&truth, &deliveries, &[Fault { arrived: 0, persisted: 0.into() }]);
-    // Replication is asynchronous, so a killed primary can lose commits that were already published.
+    // The slot streams a commit before any standby has it, so a killed primary can lose events that were published.
     let lost_commits = std::mem::take(&mut verdict.ghosts).len();
     println!("{verdict}{lost_commits} delivered events did not survive a failover");
     verdict.expect_clean()

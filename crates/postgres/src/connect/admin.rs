@@ -1,15 +1,16 @@
 //! The admin connection, which runs ordinary SQL on the server that the slot is streamed from.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::{Row, Statement};
 
 use crate::connect::client::{Parameter, SqlClient, text_parameters};
+use crate::connect::driver::{Answer, Driver};
 use crate::connect::encoding::Encoding;
 use crate::connect::foreign_code::{ForeignError, SEARCH_PATH_FIX};
 use crate::connect::idle::IdleTimer;
@@ -41,9 +42,16 @@ pub(crate) struct Session {
     pub(crate) inspect: Mutex<Option<(String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
     pub(super) idle: IdleTimer,
-    /// Drives the connection; aborted with the session.
-    pub(super) _driver: JoinSet<()>,
+    /// The value of [`HAS_ACKNOWLEDGEMENTS`] at login or at the latest inspection.
+    pub(crate) has_acknowledgements: AtomicBool,
+    pub(super) driver: Driver,
 }
+
+/// An SQL condition that holds if `init` has installed `postrider.acknowledgement` and its functions. It needs no
+/// privilege.
+pub(crate) const HAS_ACKNOWLEDGEMENTS: &str = "exists (select from pg_catalog.pg_namespace n
+  join pg_catalog.pg_class c on c.relnamespace = n.oid and c.relname = 'acknowledgement'
+  join pg_catalog.pg_proc p on p.pronamespace = n.oid and p.proname = 'store_position' where n.nspname = 'postrider')";
 
 /// The timeout for short statements.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,6 +71,11 @@ impl Admin {
     /// The server's major version, such as 15.
     pub fn version(&self) -> u32 {
         self.0.version
+    }
+
+    /// Whether statements may use `postrider.acknowledgement`.
+    pub(crate) fn has_acknowledgements(&self) -> bool {
+        self.0.has_acknowledgements.load(Ordering::Relaxed)
     }
 
     /// Runs a statement whose only parameter is the slot name. Returns the number of affected rows.
@@ -195,9 +208,12 @@ impl Admin {
         limit: Duration,
         answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, Error> {
-        match timeout(limit, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(e)) => Err(self.classify(what, operation, &e).await),
+        match timeout(limit, self.0.driver.call(answer)).await {
+            Ok(Answer { is_unreplicated: true, .. }) => {
+                Err(Error::outage(what, "it is committed, but no synchronous standby has confirmed it"))
+            }
+            Ok(Answer { value: Ok(answer), .. }) => Ok(answer),
+            Ok(Answer { value: Err(e), .. }) => Err(self.classify(what, operation, &e).await),
             Err(_) => Err(Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()))),
         }
     }

@@ -2,18 +2,21 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
+use futures_util::future::BoxFuture;
 use postrider_credentials::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_postgres::CancelToken;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
 
-use super::admin::{Admin, Session};
+use super::admin::{Admin, HAS_ACKNOWLEDGEMENTS, Session};
 use super::channel_binding::Preconnected;
 use super::client::SqlClient;
+use super::driver::Driver;
 use super::encoding::Encoding;
 use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
@@ -165,18 +168,15 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         }
         Err(e) => return Err(failed(e)),
     };
-    let mut driver = JoinSet::new();
-    driver.spawn(async move {
-        if let Err(e) = connection.await {
-            tracing::debug!("the admin connection ended: {e}");
-        }
-    });
+    let driver =
+        Driver::spawn(connection, cancel_request(server, &endpoint, &secrets, client.cancel_token()));
     let first = format!(
         "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
            current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
            current_setting('server_encoding'), current_setting('wal_level') = 'logical'
              or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
-                 and to_regproc('aurora_version') is null), {}",
+                 and to_regproc('aurora_version') is null),
+           {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {}",
         if pooled { "null" } else { session_settings::AFTER_LOGIN }
     );
     let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
@@ -212,9 +212,26 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         inspect: Mutex::default(),
         checkpoints: Checkpoints::default(),
         idle: IdleTimer::new(),
-        _driver: driver,
+        has_acknowledgements: AtomicBool::new(row.get("has_acknowledgements")),
+        driver,
     };
     Ok(Admin(Arc::new(session)))
+}
+
+/// Returns a future that asks the server to cancel the statement of a connection.
+fn cancel_request(
+    server: &Server,
+    endpoint: &Endpoint,
+    secrets: &Secrets,
+    token: CancelToken,
+) -> BoxFuture<'static, ()> {
+    let (endpoint, keepalive, tls) = (endpoint.clone(), server.keepalive, secrets.tls.clone());
+    Box::pin(async move {
+        // If the server cannot be reached, nothing more can be done.
+        if let Ok((socket, hash)) = Box::pin(endpoint.open(keepalive, tls.as_ref())).await {
+            token.cancel_query_raw(socket, Preconnected(hash)).await.ok();
+        }
+    })
 }
 
 fn client_config(server: &Server, secrets: &Secrets) -> tokio_postgres::Config {

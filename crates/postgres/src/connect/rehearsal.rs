@@ -7,6 +7,10 @@ use crate::error::Error;
 /// The name under which a rehearsal writes rows of its own. No slot can have it.
 pub(crate) const SCRATCH_SLOT: &str = "postrider doctor";
 
+/// The limit for each statement. It is above `lock_timeout`, so that a lock is reported as such, and below the client's
+/// timeout.
+pub(crate) const STATEMENT_TIMEOUT: &str = "4.5 s";
+
 /// The timeout releases the transaction's row locks if this process freezes. The cursor is evaluated only by a commit,
 /// which it makes fail, so even a statement that commits by mistake changes nothing.
 const SAFEGUARDS: &str = "set local idle_in_transaction_session_timeout = '3s';
@@ -21,7 +25,8 @@ impl Admin {
     ) -> Result<T, Error> {
         self.begin(what).await?;
         let result = async {
-            self.batch(what, Operation::Relay, SAFEGUARDS).await?;
+            let safeguards = format!("set local statement_timeout = '{STATEMENT_TIMEOUT}'; {SAFEGUARDS}");
+            self.batch(what, Operation::Relay, &safeguards).await?;
             let value = Box::pin(work).await?;
             match self.batch(what, Operation::Relay, "set constraints all immediate").await {
                 // `work` has tolerated an error, such as a lock timeout.

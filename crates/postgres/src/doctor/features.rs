@@ -54,6 +54,18 @@ pub async fn rehearse_feature(
     target: &RelayTarget,
     feature: Feature<'_>,
 ) -> Result<Untried, Error> {
+    match Box::pin(try_feature(admin, target, feature)).await {
+        Err(error) if error.is_conflict() || error.is_cancelled() => {
+            let (cause, _) = error.description_and_fix();
+            Ok(Some(format!(
+                "failed to {cause}; a table is locked or busy, as during a migration, so run doctor again later"
+            )))
+        }
+        result => result,
+    }
+}
+
+async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) -> Result<Untried, Error> {
     if let Feature::Canary = feature {
         // A transactional message is not decoded unless it is committed.
         return admin

@@ -12,6 +12,7 @@ use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
 use crate::quarantine;
 use crate::source::polling::lease::Lease;
+use crate::source::wal::acknowledged;
 use crate::sql::target::RelayTarget;
 
 /// A relay briefly opens more connections than it keeps, and should have room for at least this many.
@@ -91,7 +92,7 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let Some(row) = admin.query(WHAT, Operation::Relay, lock, &[target.slot()]).await?.pop() else {
         return Ok(());
     };
-    let (statement, parameters) = (relay_row::checkpoint(None), [target.slot(), row.get(0), "now"]);
+    let (statement, parameters) = (relay_row::checkpoint(admin, None), [target.slot(), row.get(0), "now"]);
     let rows = admin.execute_with(WHAT, Operation::Relay, &statement, &parameters).await?;
     require_effect(WHAT, "postrider.relay", rows)
 }
@@ -99,8 +100,8 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
 /// Runs the statements that precede the stream. The slot itself is not opened, because a relay would find it taken.
 async fn prepare_stream(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     admin.check(target, None).await?;
-    let history = admin.timeline_history(target).await?;
-    match admin.start_storing_positions(target.slot(), &history).await {
+    admin.timeline_history(target).await?;
+    match acknowledged::start(admin, target.slot()).await {
         // The slot is in use, and its relay has done this.
         Err(Error::Standby { .. }) => Ok(()),
         result => result.map(drop),

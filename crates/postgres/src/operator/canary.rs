@@ -3,11 +3,13 @@
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::preflight::relay_row::COMMITS_LOCALLY;
 
 impl Admin {
-    /// Commits a logical message with this prefix and content; returns once it is committed.
+    /// Commits a logical message with this prefix and content; returns once it is committed. The commit does not
+    /// wait for a synchronous standby.
     pub async fn emit_canary(&self, prefix: &str, content: &str) -> Result<(), Error> {
-        let statement = "select pg_logical_emit_message(true, $1, $2)::text";
-        self.query("commit a test event", Operation::Relay, statement, &[prefix, content]).await.map(drop)
+        let statement = format!("select pg_logical_emit_message(true, $1, $2)::text where {COMMITS_LOCALLY}");
+        self.query("commit a test event", Operation::Relay, &statement, &[prefix, content]).await.map(drop)
     }
 }

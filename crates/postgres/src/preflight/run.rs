@@ -1,5 +1,7 @@
 //! Runs the inspection query and the checks, and records the relay's progress after each successful check.
 
+use std::sync::atomic::Ordering;
+
 use postrider_relay::Lsn;
 use serde::Deserialize;
 
@@ -83,10 +85,20 @@ impl Admin {
     }
 
     pub(crate) async fn inspect_catalog(&self, target: &RelayTarget) -> Result<Inspection, Error> {
+        let had_acknowledgements = self.has_acknowledgements();
+        let inspection = self.inspect_known_schema(target).await?;
+        if self.has_acknowledgements() == had_acknowledgements {
+            return Ok(inspection);
+        }
+        // The schema has changed, so the stored position has to be read from another place.
+        Box::pin(self.inspect_known_schema(target)).await
+    }
+
+    async fn inspect_known_schema(&self, target: &RelayTarget) -> Result<Inspection, Error> {
         match self.inspect_prepared(target).await {
             // If `postrider.relay` is missing, everything else can still be reported.
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-                let text = inspect::statement(self.0.version, self.0.logical, false, target);
+                let text = inspect::statement(self, false, target);
                 self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await
             }
             result => result,
@@ -180,7 +192,7 @@ impl Admin {
             self.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
         let Some(checkpoint) = due else { return Ok(()) };
         let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
-        let statement = relay_row::checkpoint(row.delivered_lsn.and(Some(confirmed)));
+        let statement = relay_row::checkpoint(self, row.delivered_lsn.and(Some(confirmed)));
         // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
         if self.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
             self.0.checkpoints.retry(checkpoint);
@@ -189,7 +201,7 @@ impl Admin {
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let text = inspect::statement(self.0.version, self.0.logical, true, target);
+        let text = inspect::statement(self, true, target);
         if self.0.client.pooled {
             return self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await;
         }
@@ -216,10 +228,10 @@ impl Admin {
         let invalid = |e| Error::outage("inspect: read the server's answer", e);
         let mut inspection: Inspection = serde_json::from_str(row.get(0)).map_err(invalid)?;
         let stored: Stored = serde_json::from_str(row.get(0)).map_err(invalid)?;
+        self.0.has_acknowledgements.store(stored.has_acknowledgements, Ordering::Relaxed);
         let position = inspection.slot_position();
         if let Some(record) = &mut inspection.record
-            && let Some(acknowledged) = stored.record.and_then(|record| record.acknowledged_lsn)
-            && record.delivered_lsn.is_some_and(|delivered| delivered.0 + 1 == acknowledged.0)
+            && let Some(acknowledged) = stored.record.and_then(|record| record.stored_lsn)
         {
             record.delivered_lsn = Some(acknowledged);
             if record.watermark.is_none() && position > Some(acknowledged) {
@@ -229,7 +241,8 @@ impl Admin {
         if inspection.is_beyond_limit() {
             // The row was read before the slot, so a relay may have stored and acknowledged a position in between.
             let slot = literal(target.slot());
-            let limit = format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit());
+            let limit =
+                format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit(self));
             let limit = self.position(&limit).await?;
             if let Some(record) = inspection.record.as_mut().filter(|_| limit.is_none() || position <= limit)
             {
@@ -240,14 +253,15 @@ impl Admin {
     }
 }
 
-/// The part of the inspection's result that [`Inspection`] has no field for; see [`relay_row::ACKNOWLEDGED`].
+/// The part of the inspection's result that [`Inspection`] has no field for; see [`relay_row::acknowledged`].
 #[derive(Deserialize)]
 struct Stored {
     record: Option<StoredPosition>,
+    has_acknowledgements: bool,
 }
 
 #[derive(Deserialize)]
 struct StoredPosition {
     #[serde(default, deserialize_with = "lsn")]
-    acknowledged_lsn: Option<Lsn>,
+    stored_lsn: Option<Lsn>,
 }

@@ -8,6 +8,7 @@ use postrider_relay::Lsn;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::checks::{INIT, RECOVER};
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
+use crate::preflight::relay_row::COPIED;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 
@@ -26,6 +27,15 @@ impl Inspection {
         };
         let elsewhere =
             |what: String, why: &str| Err(FatalProblem::new(Reason::SlotElsewhere, what, why).fix(ADOPT));
+        if record.system_identifier == COPIED {
+            return elsewhere(
+                format!("the record of the slot {name} was copied from another server"),
+                &format!(
+                    "postrider.relay was written by logical replication or a similar tool, so its positions say nothing \
+                     about the events on this server; {ADOPT_EFFECT}"
+                ),
+            );
+        }
         if self.is_upgraded() {
             return elsewhere(
                 format!("the cluster was upgraded with pg_upgrade since the slot {name} was last used"),
@@ -78,9 +88,9 @@ impl Inspection {
 
     /// Whether `pg_upgrade` has replaced the cluster since the slot was recorded. It preserves transaction ids.
     pub fn is_upgraded(&self) -> bool {
-        self.record
-            .as_ref()
-            .is_some_and(|record| record.system_identifier != self.system_identifier && record.predates_table)
+        self.record.as_ref().is_some_and(|record| {
+            record.predates_table && ![&*self.system_identifier, COPIED].contains(&&*record.system_identifier)
+        })
     }
 
     /// The last position recorded as delivered. It cannot be beyond a switch point, because the row that records it

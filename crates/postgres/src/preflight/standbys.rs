@@ -75,6 +75,17 @@ impl StandbyFacts {
         })
     }
 
+    /// Whether the relay is one of the candidates of an `ANY` clause. It then delays no commit, because the server does not
+    /// wait for the slowest candidate.
+    pub(crate) fn relay_is_in_quorum(&self) -> bool {
+        let method = self
+            .synchronous_names
+            .split_once('(')
+            .map(|(method, _)| method.trim_start().to_ascii_lowercase());
+        method.is_some_and(|method| method.starts_with("any") && !method.contains(['"', ',']))
+            && self.relay_is_synchronous().is_some()
+    }
+
     /// Describes the problem if fewer standbys are connected than `synchronous_standby_names` requires.
     pub fn missing_synchronous(&self) -> Option<String> {
         let (streaming, setting) = (self.streaming.as_ref()?, &self.synchronous_names);
@@ -197,10 +208,13 @@ mod tests {
             ("ANY 1 (*)", true),
             ("FIRST 2 (a, \"PostRider\")", true),
             ("a, postrider", true),
+            ("anyone, \"(\", *", true),
+            ("any 1 (a, b)", false),
             ("2 (postrider_db1, b)", false),
         ] {
             let facts = facts(names, &[]);
             assert_eq!(facts.relay_is_synchronous().is_some(), expected, "{names}");
+            assert_eq!(facts.relay_is_in_quorum(), names == "ANY 1 (*)", "{names}");
         }
     }
 }

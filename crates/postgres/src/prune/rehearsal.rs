@@ -1,47 +1,81 @@
-//! Prunes or marks one row of an outbox table for `doctor`, in a transaction that is rolled back.
+//! Tries pruning and marking for `doctor`, in transactions that are rolled back.
 //!
-//! The row is taken whatever its age and whether or not it is delivered, so that triggers and constraints show their
-//! effect before the relay meets them.
+//! No row of the outbox is changed or locked, because the table's statistics would count even a change that was rolled
+//! back, and the coverage check relies on them. The relay's statement runs on no row, and a copy of one row in a temporary
+//! table shows what the triggers and constraints do. That row is taken whatever its age and whether or not it is delivered.
 
 use postrider_relay::EpochUnit;
 use tokio::time::timeout;
-use tokio_postgres::error::DbError;
+use tokio_postgres::Row;
+use tokio_postgres::error::{DbError, SqlState};
 
 use super::mark_published::{count_marks, update_statement};
 use super::old_rows::{Conditions, FACTS, Facts, Retention};
 use super::outbox::with_grants;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::foreign_code::ForeignError;
-use crate::connect::rehearsal::require_effect;
+use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 
-/// The definitions of the enabled row triggers of the table $1 that have the event bit $2, for its temporary stand-in.
-const TRIGGERS: &str = "
-select replace(pg_get_triggerdef(t.oid), format(' ON %s ', c.oid::regclass), format(' ON pg_temp.%I ', c.relname))
-from pg_trigger t join pg_class c on c.oid = t.tgrelid
-where c.oid = $1::oid and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0";
+const TRIGGERS: &str = include_str!("rehearsal/triggers.sql");
+const CONSTRAINTS: &str = include_str!("rehearsal/constraints.sql");
+const REFERRERS: &str = include_str!("rehearsal/referrers.sql");
 const ON_DELETE: &str = "8";
 const ON_UPDATE: &str = "16";
-/// The time limit for finding an unmarked row. Without a suitable index, the search scans the whole table.
-const SEARCH_LIMIT: &str = "3 s";
 
 /// Why a rehearsal that did not fail is incomplete, if it is.
 pub(crate) type Untried = Option<String>;
 
-/// The place of a row: its table or partition, its ctid and the block number in that.
+/// A row of the outbox.
 struct Sample {
+    /// Its table or partition.
     relation: u32,
-    ctid: String,
     block: i64,
+    /// An SQL condition that holds if `o` is this row.
+    condition: String,
 }
 
-/// Deletes one row and copies it to the archive. No partition is created or dropped, because both would block inserts.
+impl Sample {
+    /// Finds a row that matches `condition`.
+    async fn find(
+        admin: &Admin,
+        what: &str,
+        outbox: &Outbox,
+        condition: &str,
+    ) -> Result<Option<Self>, Error> {
+        let statement = format!(
+            "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint as block from {} o where {condition} limit 1",
+            outbox.from()
+        );
+        Ok(admin.query(what, Operation::Relay, &statement, &[]).await?.first().map(|row| {
+            let (relation, ctid): (u32, &str) = (row.get("tableoid"), row.get("ctid"));
+            Self {
+                relation,
+                block: row.get("block"),
+                condition: format!("o.tableoid = {relation} and o.ctid = '{ctid}'"),
+            }
+        }))
+    }
+}
+
+/// A change to try on the temporary table.
+struct Change<'a> {
+    what: &'a str,
+    /// The bit of `pg_trigger.tgtype` for its command.
+    event: &'a str,
+    /// Whether a check constraint could refuse it.
+    is_constrained: bool,
+    /// Returns true for each row that it has changed as intended.
+    statement: String,
+}
+
+/// Tries to delete a row and to copy it to the archive. No partition is created or dropped, because both would block inserts.
 pub(crate) async fn prune(
     admin: &Admin,
     target: &RelayTarget,
@@ -64,30 +98,41 @@ pub(crate) async fn prune(
     let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
     let delete = async {
         let quarantined = admin.quarantined_rows(outbox, delivered).await?;
-        let sample = lock_sample(admin, WHAT, outbox, "true").await?;
-        let (is_sample, block) = sample.as_ref().map_or(("false".to_owned(), 0), |sample| {
-            (format!("o.tableoid = {} and o.ctid = '{}'", sample.relation, sample.ctid), sample.block)
-        });
+        let sample = Sample::find(admin, WHAT, outbox, "true").await?;
+        let (is_sample, block) =
+            sample.as_ref().map_or(("false", 0), |sample| (&sample.condition, sample.block));
+        // The conditions are evaluated for the row, which then counts as quarantined and is kept.
         let conditions = Conditions {
             old: format!("{is_sample} and {}", regardless(&old)),
             passed: regardless(&passed),
-            quarantined: format!("not {}", regardless(&quarantined)),
+            quarantined: regardless(&quarantined),
             archive,
         };
         let statement = facts.statement(table, &conditions, &(block..block + 1), false);
-        let deleted: i64 = admin.query(WHAT, Operation::Relay, &statement, &[]).await?[0].get(0);
-        sample.map(|_| require_effect(WHAT, table, deleted.cast_unsigned())).transpose()
+        admin.query(WHAT, Operation::Relay, &statement, &[]).await?;
+        if let Some(insert) = &conditions.archive {
+            let copy =
+                format!("with gone as (select o.* from {} o where {is_sample}) {insert}", outbox.from());
+            admin.batch(WHAT, Operation::Relay, &copy).await?;
+        }
+        Ok(sample)
     };
-    let had_row = admin.rehearse(WHAT, delete).await;
-    if had_row.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?.is_some() {
-        return Ok(untried);
+    let sample = admin.rehearse(WHAT, delete).await;
+    let sample = sample.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?;
+    if let Some(Sample { relation, .. }) = &sample
+        && let Some(key) =
+            admin.query(WHAT, Operation::Relay, REFERRERS, &[&relation.to_string()]).await?.first()
+    {
+        let (name, referrer): (&str, &str) = (key.get("name"), key.get("referrer"));
+        let cause = format!("the foreign key {name} forbids deleting the rows that {referrer} refers to");
+        return Err(Error::outage(WHAT, cause));
     }
-    Ok(fire_triggers(admin, WHAT, outbox, ON_DELETE, |table| format!("delete from {table}"))
-        .await?
-        .or(untried))
+    let statement = format!("delete from {} returning true", stand_in(outbox));
+    let change = Change { what: WHAT, event: ON_DELETE, is_constrained: false, statement };
+    Ok(try_on_copy(admin, outbox, sample.as_ref(), change).await?.or(untried))
 }
 
-/// Fills `outbox.published_at` in one row that lacks it.
+/// Tries to fill `outbox.published_at` in a row that lacks it.
 pub(crate) async fn mark(
     admin: &Admin,
     target: &RelayTarget,
@@ -99,28 +144,29 @@ pub(crate) async fn mark(
     admin.require_trusted_code(&outbox.name, Access::Update).await?;
     let delivered = admin.delivered_xid(target).await?;
     let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
-    let update = async {
-        admin
-            .batch(WHAT, Operation::Relay, &format!("set local statement_timeout = '{SEARCH_LIMIT}'"))
-            .await?;
-        let sample = lock_sample(admin, WHAT, outbox, &column.is_unmarked).await?;
-        admin.batch(WHAT, Operation::Relay, "set local statement_timeout = 0").await?;
-        let (relation, ctid) =
-            sample.as_ref().map_or((0, ""), |sample| (sample.relation, sample.ctid.as_str()));
-        let statement = update_statement(outbox, &column, &regardless(&passed));
-        let marked = admin.query(WHAT, Operation::Relay, &statement, &[&relation.to_string(), ctid]).await?;
-        sample.map(|_| require_effect(WHAT, &outbox.name, count_marks(&marked))).transpose()
-    };
-    match admin.rehearse(WHAT, update).await {
-        Ok(Some(())) => return Ok(None),
-        Ok(None) => {}
+    let update = update_statement(outbox, &column, &passed);
+    admin.rehearse(WHAT, admin.query(WHAT, Operation::Relay, &update, &["0", ""])).await?;
+    let search = Sample::find(admin, WHAT, outbox, &column.is_unmarked);
+    let sample = match admin.rehearse(WHAT, search).await {
         Err(error) if error.is_cancelled() => {
-            return Ok(Some(format!("no unmarked row of {} was found within {SEARCH_LIMIT}", outbox.name)));
+            return Ok(Some(format!(
+                "no unmarked row of {} was found within {STATEMENT_TIMEOUT}",
+                outbox.name
+            )));
         }
-        Err(error) => return Err(error),
-    }
-    fire_triggers(admin, WHAT, outbox, ON_UPDATE, |table| format!("update {table} set {}", column.assignment))
-        .await
+        sample => sample?,
+    };
+    let parameters = [&outbox.oid.to_string(), EpochUnit::split(setting).0];
+    let is_constrained = admin.exists(WHAT, Operation::Relay, CONSTRAINTS, &parameters).await?;
+    let PublishedColumn { is_unmarked, assignment } = &column;
+    let statement = format!("update {} o set {assignment} returning not ({is_unmarked})", stand_in(outbox));
+    try_on_copy(
+        admin,
+        outbox,
+        sample.as_ref(),
+        Change { what: WHAT, event: ON_UPDATE, is_constrained, statement },
+    )
+    .await
 }
 
 /// An SQL condition that evaluates `condition` and holds whatever the result is.
@@ -128,56 +174,68 @@ fn regardless(condition: &str) -> String {
     format!("(num_nulls({condition}) >= 0)")
 }
 
-/// Finds one row that matches `condition`, and locks it. Rows that are already locked are skipped.
-async fn lock_sample(
-    admin: &Admin,
-    what: &str,
-    outbox: &Outbox,
-    condition: &str,
-) -> Result<Option<Sample>, Error> {
-    let statement = format!(
-        "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint from {} o
-         where {condition} limit 1 for no key update skip locked",
-        outbox.from()
-    );
-    let rows = admin.query(what, Operation::Relay, &statement, &[]).await?;
-    Ok(rows.first().map(|row| Sample { relation: row.get(0), ctid: row.get(1), block: row.get(2) }))
+/// The name of the temporary table.
+fn stand_in(outbox: &Outbox) -> String {
+    format!("pg_temp.{}", quoted(&outbox.name.table))
 }
 
-/// Without a row, a statement fires no row trigger. This copies the triggers to a temporary table with one row of nulls,
-/// and runs `statement` on that. An error counts only if the nulls and the other table cannot have caused it.
-async fn fire_triggers(
+/// Applies `change` to a temporary table that has the outbox's triggers and a copy of `sample`, or else a row of nulls. An
+/// error counts only if the other table and the nulls cannot have caused it.
+async fn try_on_copy(
     admin: &Admin,
-    what: &str,
     outbox: &Outbox,
-    event: &str,
-    statement: impl Fn(&str) -> String,
+    sample: Option<&Sample>,
+    change: Change<'_>,
 ) -> Result<Untried, Error> {
-    let triggers = admin.query(what, Operation::Relay, TRIGGERS, &[&outbox.oid.to_string(), event]).await?;
-    if triggers.is_empty() {
+    let (what, table, stand_in) = (change.what, &outbox.name, stand_in(outbox));
+    let relation = sample.map_or(outbox.oid, |sample| sample.relation).to_string();
+    let triggers =
+        admin.query(what, Operation::Relay, TRIGGERS, &[&relation, change.event, &stand_in]).await?;
+    if triggers.is_empty() && !(change.is_constrained && sample.is_some()) {
         return Ok(None);
     }
-    let triggers: Vec<&str> = triggers.iter().map(|row| row.get(0)).collect();
-    let (table, stand_in) = (&outbox.name, format!("pg_temp.{}", quoted(&outbox.name.table)));
-    let create = format!("create table {stand_in} as select (null::{table}).*; {}", triggers.join("; "));
-    let fire = format!(
-        "set local statement_timeout = '4s'; set constraints all immediate; {}",
-        statement(&stand_in)
-    );
+    let triggers: Vec<&str> = triggers.iter().map(|row| row.get("definition")).collect();
+    let create = match sample {
+        Some(Sample { condition, .. }) => format!(
+            "create table {stand_in} (like {table} including constraints);
+             insert into {stand_in} select o.* from {} o where {condition}",
+            outbox.from()
+        ),
+        None => format!("create table {stand_in} as select (null::{table}).*"),
+    };
+    let create = format!("{create}; {}; set constraints all immediate", triggers.join("; "));
     let untried = |error: Error| {
         let (cause, _) = error.description_and_fix();
-        Some(format!(
-            "{table} has no row on which to try its triggers, and on a temporary table this failed: {cause}"
-        ))
+        Some(match sample {
+            Some(_) => format!(
+                "the triggers and constraints of {table} were tried on a temporary table, which failed: {cause}"
+            ),
+            None => format!(
+                "{table} has no row on which to try its triggers, and on a temporary table this failed: {cause}"
+            ),
+        })
+    };
+    let is_certain = |cause: &DbError| {
+        let is_about_row_type = mentions(cause.message(), &table.table)
+            && [SqlState::UNDEFINED_FUNCTION, SqlState::CANNOT_COERCE, SqlState::DATATYPE_MISMATCH]
+                .contains(cause.code());
+        // Class 42 is about names and privileges, which do not depend on the row.
+        (sample.is_some() || cause.code().code().starts_with("42"))
+            && !is_about_row_type
+            && !cause.message().contains("pg_temp")
     };
     let attempt = async {
         if let Err(error) = admin.batch("copy the triggers", Operation::Create, &create).await {
             return Ok(untried(error));
         }
-        // Class 42 is about names and privileges, which do not depend on the row.
-        let is_certain =
-            |cause: &DbError| cause.code().code().starts_with("42") && !cause.message().contains("pg_temp");
-        Ok(try_on_stand_in(admin, what, &fire, is_certain).await?.and_then(untried))
+        // The row may have been deleted since it was found.
+        let is_copied = sample.is_some()
+            && admin.exists(what, Operation::Relay, &format!("table {stand_in}"), &[]).await?;
+        match try_on_stand_in(admin, what, &change.statement, is_certain).await? {
+            Ok(changed) if is_copied => require_effect(what, table, count_marks(&changed)).map(|()| None),
+            Ok(_) => Ok(None),
+            Err(error) => Ok(untried(error)),
+        }
     };
     admin.rehearse(what, attempt).await
 }
@@ -194,7 +252,7 @@ async fn fire_event_triggers(admin: &Admin) -> Result<Untried, Error> {
         |cause: &DbError| ForeignError::of(cause).is_some_and(|error| error.unqualified_name().is_some());
     let create = try_on_stand_in(admin, WHAT, "create table pg_temp.outbox_partition ()", is_certain);
     let doubtful = admin.rehearse(WHAT, create).await?;
-    Ok(doubtful.map(|error| {
+    Ok(doubtful.err().map(|error| {
         format!(
             "the event triggers were tried with a temporary table, which failed: {}",
             error.description_and_fix().0
@@ -209,11 +267,12 @@ async fn try_on_stand_in(
     what: &str,
     statement: &str,
     is_certain: impl Fn(&DbError) -> bool,
-) -> Result<Option<Error>, Error> {
-    let answer = timeout(QUERY_TIMEOUT, admin.0.client.batch_execute(statement)).await;
-    let Err(cause) = answer.map_err(|_| Error::outage(what, "no answer in time"))? else {
-        return Ok(None);
+) -> Result<Result<Vec<Row>, Error>, Error> {
+    let answer = timeout(QUERY_TIMEOUT, admin.0.client.query_typed(statement, &[])).await;
+    let cause = match answer.map_err(|_| Error::outage(what, "no answer in time"))? {
+        Ok(rows) => return Ok(Ok(rows)),
+        Err(cause) => cause,
     };
     let error = admin.classify(what, Operation::Relay, &cause).await;
-    if cause.as_db_error().is_some_and(is_certain) { Err(error) } else { Ok(Some(error)) }
+    if cause.as_db_error().is_some_and(is_certain) { Err(error) } else { Ok(Err(error)) }
 }

@@ -45,6 +45,7 @@ select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'protected ' || proname from p where not (prosecdef and has_function_privilege('public', oid, 'execute'))
+union all select 'fires ' || proname from p join pg_trigger on tgfoid = p.oid where tgenabled = 'A'
 union all select 'role ' || rolname from pg_roles where starts_with(rolname, 'postrider')
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
     from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
@@ -73,6 +74,13 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         creations.into_iter().find_map(|(prefix, kind)| Some((name_after(prefix)?, kind)))
     {
         objects.push(object(kind, name, vec![format!("exists {name}")]));
+    } else if sql.starts_with("create or replace trigger ")
+        || (sql.starts_with("alter table ") && sql.contains(" enable always trigger "))
+    {
+        // A trigger is part of the step of its function, which precedes it.
+        let function = objects.last_mut().filter(|last| last.kind == Kind::Function)?;
+        function.sql = format!("{};\n{sql}", function.sql);
+        function.facts.push(format!("fires {}", function.name));
     } else if let Some(table) = name_after("alter table ") {
         const ADD: &str = "add column if not exists ";
         let columns = sql.split_once(ADD)?.1.split(ADD);

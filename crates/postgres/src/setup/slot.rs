@@ -126,13 +126,13 @@ impl Admin {
             AdvanceTo::End => end,
         };
         let position = format!("'{position}'::pg_lsn");
-        self.record_advance(slot, &relay_row::advancing(&position)).await?;
+        self.record_advance(slot, &relay_row::advancing(self, &position)).await?;
         let statement =
             format!("select end_lsn::text from pg_replication_slot_advance({}, {position})", literal(slot));
         let advanced = self.0.client.query_typed_one(&statement, &[]);
         let advanced =
             self.with_timeout("advance the slot", Operation::Replicate, ADVANCE_LIMIT, advanced).await;
-        let recorded = self.record_advance(slot, &relay_row::advanced()).await;
+        let recorded = self.record_advance(slot, &relay_row::advanced(self)).await;
         let row = match advanced {
             Ok(row) => row,
             Err(e) => return Err(self.with_holder_pid(e, slot).await),

@@ -1,6 +1,6 @@
 //! The replication protocol: creating a slot, streaming from it and acknowledging positions.
 
-mod acknowledged;
+pub(crate) mod acknowledged;
 pub(crate) mod create_slot;
 pub(crate) mod frame;
 pub(crate) mod progress;

@@ -26,6 +26,8 @@ pub(super) struct Fixture {
     consumer: Option<Consumer>,
     /// The deliveries of consumers that have been stopped.
     deliveries: Vec<Delivery>,
+    /// In synchronous mode, the events whose commit has succeeded.
+    promised: Option<Vec<String>>,
     balancer: Balancer,
     brokers: Cluster,
     pub(super) patroni: Patroni,
@@ -33,12 +35,12 @@ pub(super) struct Fixture {
 
 impl Fixture {
     /// Starts the servers and the writer. The versions are the current ones unless `--servers` names others.
-    pub(super) async fn start(binary: &Path, rate: u32) -> Result<Self> {
+    pub(super) async fn start(binary: &Path, rate: u32, is_synchronous: bool) -> Result<Self> {
         let selected = Versions::selected()?;
         let postgres = selected.postgres.unwrap_or(CURRENT_POSTGRES);
         let rabbitmq = selected.rabbitmq.as_deref().unwrap_or(CURRENT_RABBITMQ);
         println!("starting Patroni with PostgreSQL {postgres}, and RabbitMQ {rabbitmq}");
-        let patroni = Patroni::start(&versions::postgres(postgres)?).await?;
+        let patroni = Patroni::start(&versions::postgres(postgres)?, is_synchronous).await?;
         let options =
             RabbitMqOptions { bin: Some(versions::rabbitmq(rabbitmq)?), ..RabbitMqOptions::default() };
         let brokers = Cluster::with_nodes(3, options).await?;
@@ -75,6 +77,7 @@ impl Fixture {
             consumer: Some(Consumer::start(&env.queue).await?),
             queue: env.queue,
             deliveries: Vec::new(),
+            promised: is_synchronous.then(Vec::new),
             balancer,
             brokers,
             patroni,
@@ -101,11 +104,21 @@ impl Fixture {
             let arrived = consumer.since(seen);
             seen += arrived.len();
             recent.extend(arrived.into_iter().filter(|delivery| delivery.arrived > since));
-            commits.extend(self.writer.take_commit_times().into_iter().filter(|(_, at)| *at > since));
+            for (id, at) in self.writer.take_commit_times() {
+                if let Some(promised) = &mut self.promised {
+                    promised.push(id.clone());
+                }
+                commits.extend((at > since).then_some((id, at)));
+            }
             let first = recent.iter().find(|delivery| commits.contains_key(delivery.message_id()));
             Ok(first.map(|delivery| delivery.arrived - since))
         })
         .await
+    }
+
+    /// In synchronous mode, returns the events that must have survived every failover.
+    pub(super) fn promised_commits(&self) -> Option<&[String]> {
+        self.promised.as_deref()
     }
 
     /// Kills the relay that reads the slot and waits until the other one delivers.

@@ -45,13 +45,14 @@ struct Member {
 
 impl Patroni {
     /// Installs Patroni and etcd and starts the cluster with the PostgreSQL programs in `bin`.
-    pub(super) async fn start(bin: &Path) -> Result<Self> {
+    pub(super) async fn start(bin: &Path, is_synchronous: bool) -> Result<Self> {
         let installation = WorkDir::create("patroni-packages", Account::current())?;
         installation.write("requirements.txt", REQUIREMENTS)?;
         let packages = languages::python_packages(installation.folder())?;
         let etcd = Etcd::start().await?;
-        let members =
-            (0..MEMBERS).map(|index| Member::create(index, bin, etcd.port())).collect::<Result<_>>()?;
+        let members = (0..MEMBERS)
+            .map(|index| Member::create(index, bin, etcd.port(), is_synchronous))
+            .collect::<Result<_>>()?;
         let python = languages::python()?;
         // Patroni imports itself again for each server start, and its user cannot write the bytecode cache.
         testenv::process::run(Command::new(&python).args(["-m", "compileall", "-q"]).arg(&packages))?;
@@ -129,6 +130,8 @@ impl Patroni {
             match self.patronictl(&arguments).await {
                 // Patroni rejects a candidate that takes over two seconds to respond, as on a busy machine.
                 Err(error) if error.to_string().contains("no good candidates") => Ok(None),
+                // A standby that has just rejoined is not synchronous yet.
+                Err(error) if error.to_string().contains("does not match with sync_standby") => Ok(None),
                 result => result.map(Some),
             }
         });
@@ -190,7 +193,7 @@ impl Patroni {
 }
 
 impl Member {
-    fn create(index: usize, bin: &Path, etcd: &Port) -> Result<Self> {
+    fn create(index: usize, bin: &Path, etcd: &Port, is_synchronous: bool) -> Result<Self> {
         let member = Self {
             name: format!("node{index}"),
             daemon: None,
@@ -200,11 +203,11 @@ impl Member {
             work_dir: WorkDir::create("patroni-data", Account::find("postgres")?)?,
         };
         // JSON is valid YAML.
-        member.work_dir.write(CONFIG_FILE, &member.configuration(bin, etcd).to_string())?;
+        member.work_dir.write(CONFIG_FILE, &member.configuration(bin, etcd, is_synchronous).to_string())?;
         Ok(member)
     }
 
-    fn configuration(&self, bin: &Path, etcd: &Port) -> Value {
+    fn configuration(&self, bin: &Path, etcd: &Port, is_synchronous: bool) -> Value {
         let directory = self.work_dir.folder();
         let (api, postgres) = (address(&self.api_port), address(&self.postgres_port));
         let login = |username| json!({"username": username, "password": SUPERUSER_PASSWORD});
@@ -219,6 +222,10 @@ impl Member {
                 "dcs": {
                     // 20 seconds is the shortest leader lock that Patroni allows.
                     "ttl": 20, "loop_wait": 2, "retry_timeout": 9,
+                    // Without a standby, strict mode sets `synchronous_standby_names` to `*`, which matches the relay. Both
+                    // standbys are synchronous, because only such a standby may be the candidate of a switchover.
+                    "synchronous_mode": is_synchronous, "synchronous_mode_strict": is_synchronous,
+                    "synchronous_node_count": MEMBERS - 1,
                     // Without this, Patroni drops the slot that `postrider init` creates as an unknown slot.
                     "ignore_slots": [{"type": "logical", "plugin": "pgoutput"}],
                     "postgresql": {

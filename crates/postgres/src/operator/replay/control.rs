@@ -4,7 +4,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::preflight::relay_row::ACKNOWLEDGED;
+use crate::preflight::relay_row;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_facts::SourceFacts;
 use crate::sql::quote::literal;
@@ -45,8 +45,10 @@ impl ReplaySupport {
     /// Since release 0.2, a relay stores the positions that it acknowledges, or else the timeline on which it polls.
     pub async fn of(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
         let inspection = admin.inspect(target).await?;
-        let stores_positions =
-            format!("select from postrider.relay r where slot = $1 and {ACKNOWLEDGED} is not null");
+        let stores_positions = format!(
+            "select from postrider.relay r where slot = $1 and {} is not null",
+            relay_row::acknowledged(admin)
+        );
         let (what, slot) = ("check the relay's version", [target.slot()]);
         Ok(match inspection.source() {
             source if !source.is_active() => Self::Full,

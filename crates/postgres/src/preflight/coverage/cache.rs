@@ -26,7 +26,7 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
     };
     format!(
         "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(),
-              hashtextextended((to_jsonb(r) - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays'])::text, 0), p.oid, p.xmin,
+              hashtextextended((to_jsonb(r) - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays', 'written_at'])::text, 0), p.oid, p.xmin,
               {schemas}, {exclusions}, t.versions) end
           from postrider.relay r left join pg_publication p on p.pubname = {publication}, lateral (
             select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,

@@ -34,11 +34,6 @@ impl TimelineHistory {
         self.ancestors.get(index).map_or(self.current, |(timeline, _)| *timeline)
     }
 
-    /// Whether the server's WAL before `lsn` is the same as on `timeline`.
-    pub(crate) fn includes(&self, timeline: u32, lsn: Lsn) -> bool {
-        timeline == self.current || self.switch_point(timeline) >= Some(lsn)
-    }
-
     /// Where the server left `timeline`, or `None` if that is not an ancestor.
     pub(super) fn switch_point(&self, timeline: u32) -> Option<Lsn> {
         self.ancestors.iter().find(|(ancestor, _)| *ancestor == timeline).map(|(_, lsn)| *lsn)
@@ -83,8 +78,5 @@ mod tests {
         let timelines = [0xFF, 0x100, 0x1FF, 0x200].map(|lsn| history.timeline_at(Lsn(lsn)));
         assert_eq!(timelines, [1, 3, 3, 4]);
         assert_eq!([1, 2, 4].map(|timeline| history.switch_point(timeline)), [Some(Lsn(0x100)), None, None]);
-        let included = [(1, 0x100), (1, 0x101), (2, 0x10), (4, 0x300), (5, 0x10)];
-        let included = included.map(|(timeline, lsn)| history.includes(timeline, Lsn(lsn)));
-        assert_eq!(included, [true, false, false, true, false]);
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::admin::Admin;
@@ -125,9 +125,9 @@ impl Lease {
             if connection.is_none() {
                 connection = self.admin.second_connection().await.ok();
             }
-            if let Some(admin) = &connection
-                && !matches!(timeout(CALL_TIMEOUT, admin.0.client.raw.simple_query(&sql)).await, Ok(Ok(_)))
-            {
+            let Some(admin) = &connection else { continue };
+            let renewal = admin.0.client.raw.simple_query(&sql);
+            if admin.with_timeout("renew the lease", Operation::Poll, CALL_TIMEOUT, renewal).await.is_err() {
                 connection = None;
             }
         }

@@ -1,16 +1,17 @@
-//! Stores each position before it is acknowledged. The row in `postrider.relay` then answers two questions:
+//! Stores each position before it is acknowledged, in `postrider.acknowledgement` (`sql/coverage.sql`).
 //!
-//! - Has another client moved the slot? It has if the slot is beyond `acknowledged_lsn`, even if the relay was killed.
+//! - A slot that is beyond the stored position was moved by another client, even if the relay was killed.
 //!
-//! - Where does streaming resume? After a restart or a promotion the slot can be behind what was delivered, and `resume`
-//!   says how far that is. `acknowledged_lsn` cannot serve for this, because it is only an upper bound: release 0.2.0
-//!   stores predicted positions in it.
+//! - After a restart or a promotion the slot can be behind the stored position, and streaming resumes there. That is safe
+//!   because the position is written after the WAL that it refers to, and after the quarantine rows and gaps of those
+//!   events. A standby, a backup or a restored server that has the position has all of that too.
 //!
-//! Skipping to `resume` is safe because its update is written after the WAL that it refers to, and after the quarantine
-//! rows and gaps of those events. A standby, a backup or a restored server that has the update has all of that too. Only a
-//! row that was copied logically, as by `pg_dump`, could refer to other WAL, and [`ORIGIN`] rules that out. Earlier
-//! releases leave `resume` alone, so after a downgrade it is merely old.
+//! - The commit waits for the synchronous standbys. PostgreSQL can take an acknowledgement for a standby's reply, so the
+//!   relay may acknowledge only what they have.
+//!
+//! Until `init` has upgraded the schema, the position is an upper bound in `postrider.relay`, and is never skipped to.
 
+use futures_util::future::join3;
 use postrider_relay::Lsn;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -19,135 +20,132 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::relay_row;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::source::failover::history::TimelineHistory;
 use crate::sql::quote::literal;
 
 const WHAT: &str = "store the slot's position";
 
-/// An SQL expression for the row `r` that changes with the cluster, when the table is restored, and when any release
-/// records another slot.
-const ORIGIN: &str =
-    "concat_ws('/', r.system_identifier, pg_relation_filenode(r.tableoid), extract(epoch from r.created_at))";
+const STORE: &str = include_str!("acknowledged/store.sql");
+const STORE_IN_ROW: &str = include_str!("acknowledged/store_in_row.sql");
+const LOCK_ROW: &str = include_str!("acknowledged/lock_row.sql");
 
-const NEXT_XID: &str = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint";
+/// How long the server waits for the synchronous standbys. It is below [`QUERY_TIMEOUT`], because the checks share the
+/// connection.
+const STANDBY_TIMEOUT: &str = "3s";
 
-/// Selects the process whose transaction has locked the row of slot $1.
-const LOCK_HOLDER: &str = "
-select l.pid from postrider.relay r join pg_locks l on l.transactionid = r.xmax and l.granted
-where r.slot = $1 and l.pid is not null";
+const NEXT_XID: &str = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next_xid";
 
-/// The assignments that store `delivered`, and allow the slot to be at `limit` if that is higher.
-fn assignments(level: SchemaLevel, delivered: Lsn, limit: &str) -> String {
-    let limit = format!("greatest({limit}, '{delivered}'::pg_lsn)");
-    let bound = format!("acknowledged_lsn = {limit}, delivered_lsn = {limit} - 1");
-    if level < SchemaLevel::TIMERS {
-        return bound;
+/// Returns the position below which every event is delivered, and stores it if necessary. If the slot is behind it, the
+/// synchronous standbys have it. Call this before streaming, once the recovery loop has accepted the slot.
+pub(crate) async fn start(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
+    let statement = store_statement(admin).await?;
+    if statement == LOCK_ROW {
+        return Ok(Lsn(0));
     }
-    format!(
-        "{bound}, resume = jsonb_build_object('lsn', '{delivered}', 'timeline', r.timeline, 'origin', {ORIGIN})"
-    )
+    let (stored, limit) = if admin.has_acknowledgements() {
+        (
+            "postrider.stored_position(r.slot)",
+            "case when r.acknowledged_lsn is null then postrider.stored_position(r.slot) end",
+        )
+    } else {
+        ("null", relay_row::ACKNOWLEDGED_IN_ROW)
+    };
+    let read = format!(
+        "select s.confirmed_flush_lsn::text as slot, {stored}::text as stored, {limit}::text as bound
+         from postrider.relay r join pg_replication_slots s on {} where r.slot = $1",
+        relay_row::is_in_place(admin)
+    );
+    // Without a row, another client has taken the slot since it was checked.
+    let row = admin.query(WHAT, Operation::Relay, &read, &[slot]).await?.pop();
+    let row = row.ok_or(Error::Standby { pid: None })?;
+    let lsn = |column| row.get::<_, Option<&str>>(column)?.parse::<Lsn>().ok();
+    let delivered = lsn("stored").max(lsn("slot")).unwrap_or_default();
+    // A rehearsal cannot commit.
+    if lsn("slot") < Some(delivered) && !admin.0.client.is_in_transaction() {
+        store(admin, slot, None, delivered).await?;
+    } else if lsn("bound") != Some(delivered) {
+        let parameters = [Some(slot), Some(&*delivered.to_string()), None].map(|value| value.map(literal));
+        let statements =
+            format!("set local synchronous_commit = local; {}", block(statement, &parameters, ""));
+        admin.batch(WHAT, Operation::Relay, &statements).await?;
+    }
+    Ok(delivered)
 }
 
-impl Admin {
-    /// Returns the position below which every event is delivered, and stores it if necessary. The slot may be
-    /// acknowledged up to there without [`Self::store_position`]. Call it before streaming, once the recovery loop has
-    /// accepted the slot.
-    #[doc(hidden)]
-    pub async fn start_storing_positions(&self, slot: &str, history: &TimelineHistory) -> Result<Lsn, Error> {
-        let level = SchemaLevel::read(self).await?;
-        if level < SchemaLevel::SCHEDULING {
-            return Ok(Lsn(0));
-        }
-        let (limit, is_in_place) = (relay_row::limit(), relay_row::is_in_place());
-        let (resume, acknowledged) =
-            (level.or_null(SchemaLevel::TIMERS, "r.resume"), relay_row::ACKNOWLEDGED);
-        let read = format!(
-            "select s.confirmed_flush_lsn::text, p.lsn::text, p.timeline, 
-               coalesce({acknowledged} = greatest({limit}, p.lsn), false)
-             from postrider.relay r join pg_replication_slots s on {is_in_place}
-             left join jsonb_to_record({resume}) p (lsn pg_lsn, timeline integer, origin text)
-               on p.origin = {ORIGIN} and p.lsn <= pg_current_wal_flush_lsn()
-             where r.slot = $1"
-        );
-        // Without a row, another client has taken the slot since it was checked.
-        let row = self.query(WHAT, Operation::Relay, &read, &[slot]).await?.pop();
-        let row = row.ok_or(Error::Standby { pid: None })?;
-        let lsn = |column| row.get::<_, Option<&str>>(column)?.parse::<Lsn>().ok();
-        let timeline = row.get::<_, Option<i32>>(2).unwrap_or_default().cast_unsigned();
-        let stored = lsn(1).filter(|lsn| history.includes(timeline, *lsn));
-        let delivered = stored.max(lsn(0)).unwrap_or_default();
-        // Usually nothing changes, and then a lock on the row cannot delay the start.
-        if row.get(3) && (stored == Some(delivered) || level < SchemaLevel::TIMERS) {
-            return Ok(delivered);
-        }
-        let update = format!(
-            "update postrider.relay r set {} from pg_replication_slots s where r.slot = $1 and {is_in_place} and {}",
-            assignments(level, delivered, &limit),
-            relay_row::COMMITS_LOCALLY
-        );
-        match self.execute(WHAT, Operation::Relay, &update, slot).await? {
-            0 => Err(Error::Standby { pid: None }),
-            _ => Ok(delivered),
-        }
-    }
+/// Stores `position`, which the caller is about to acknowledge, and waits until the synchronous standbys have it. Fails
+/// unless the slot is held by `walsender`, or is free if that is `None`.
+///
+/// If no other WAL was written after `position`, this returns what [`next_xid`] will return until another transaction
+/// ends.
+pub(super) async fn store(
+    admin: &Admin,
+    slot: &str,
+    walsender: Option<i32>,
+    position: Lsn,
+) -> Result<Option<i64>, Error> {
+    let parameters =
+        [Some(literal(slot)), Some(format!("'{position}'")), walsender.map(|pid| format!("'{pid}'"))];
+    // `statement_timeout` does not apply to the commit that follows a statement, but it does to one inside a DO block. The
+    // wait therefore ends even if this process is killed. Such a block must be alone in its message.
+    let commit = "set local synchronous_commit = on; commit;";
+    let write = block(store_statement(admin).await?, &parameters, commit);
+    let before = format!(
+        "set statement_timeout = '{STANDBY_TIMEOUT}';
+         select {NEXT_XID}, (pg_current_wal_insert_lsn() = '{position}')::integer as is_at_end"
+    );
+    let after = format!("set statement_timeout = 0; select {NEXT_XID}");
+    let client = &admin.0.client.raw;
+    let answers = async {
+        // The three messages are sent at once, so no other statement comes between them.
+        let (before, written, after) =
+            join3(client.simple_query(&before), client.batch_execute(&write), client.simple_query(&after))
+                .await;
+        written?;
+        Ok((before?, after?))
+    };
+    let (before, after) = admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, answers).await?;
+    let expected = number(&before, "next_xid").filter(|_| number(&before, "is_at_end") == Some(1));
+    Ok(number(&after, "next_xid").filter(|next| expected == Some(next - 1)))
+}
 
-    /// Durably stores `position`, which the caller is about to acknowledge through the walsender `pid`. Nothing is
-    /// stored until `init` has upgraded the schema of release 0.1.
-    ///
-    /// If `synchronous_standby_names` matches the relay, pass `is_synchronous`. The commit then waits for the real
-    /// standbys, so that the acknowledgement confirms no commit that they lack.
-    ///
-    /// If no other WAL was written after `position`, this returns what [`Self::next_xid`] will return until another
-    /// transaction ends.
-    #[doc(hidden)]
-    pub async fn store_position(
-        &self,
-        slot: &str,
-        pid: i32,
-        position: Lsn,
-        is_synchronous: bool,
-    ) -> Result<Option<i64>, Error> {
-        let read =
-            format!("select {}, {NEXT_XID}, pg_current_wal_insert_lsn() = '{position}'", SchemaLevel::SQL);
-        let before = &self.query(WHAT, Operation::Relay, &read, &[]).await?[0];
-        let (level, next_xid, is_at_end) =
-            (SchemaLevel(before.get(0)), before.get::<_, i64>(1), before.get(2));
-        if level < SchemaLevel::SCHEDULING {
-            return Ok(None);
-        }
-        let (name, synchronous) = (literal(slot), if is_synchronous { "on" } else { "local" });
-        // The row is locked first, because the walsender may lose the slot during the wait.
-        let statements = format!(
-            "set local synchronous_commit = {synchronous};
-             set local lock_timeout = '1s';
-             select from postrider.relay where slot = {name} for no key update;
-             update postrider.relay r set {} where slot = {name}
-               and exists (select from pg_replication_slots where slot_name = {name} and active_pid = {pid})
-             returning pg_current_xact_id()",
-            assignments(level, position, "r.acknowledged_lsn")
-        );
-        let answer = self.0.client.raw.simple_query(&statements);
-        let answer = match self.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, answer).await {
-            Err(error) if error.is_conflict() => {
-                let holder = self.query(WHAT, Operation::Relay, LOCK_HOLDER, &[slot]).await?.pop();
-                let holder = holder
-                    .map_or("another session".to_owned(), |row| format!("pid {}", row.get::<_, i32>(0)));
-                return Err(Error::outage(WHAT, format!("{holder} has locked the row in postrider.relay")));
-            }
-            answer => answer?,
-        };
-        let own_xid = answer.iter().find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => row.try_get(0).ok()??.parse::<i64>().ok(),
-            _ => None,
-        });
-        let own_xid =
-            own_xid.ok_or_else(|| Error::outage(WHAT, "the row in postrider.relay was not updated"))?;
-        Ok((is_at_end && own_xid == next_xid).then_some(own_xid + 1))
-    }
+/// The id after that of the latest transaction that has ended.
+pub(super) async fn next_xid(admin: &Admin) -> Result<i64, Error> {
+    Ok(admin.query(WHAT, Operation::Relay, &format!("select {NEXT_XID}"), &[]).await?[0].get("next_xid"))
+}
 
-    /// The id after that of the latest transaction that has ended.
-    #[doc(hidden)]
-    pub async fn next_xid(&self) -> Result<i64, Error> {
-        Ok(self.query(WHAT, Operation::Relay, &format!("select {NEXT_XID}"), &[]).await?[0].get(0))
-    }
+async fn store_statement(admin: &Admin) -> Result<&'static str, Error> {
+    Ok(if admin.has_acknowledgements() {
+        STORE
+    } else if SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING {
+        STORE_IN_ROW
+    } else {
+        LOCK_ROW
+    })
+}
+
+/// A DO block that runs `statement` with the literals in `parameters`, fails unless it has found a row, and then runs
+/// `ending`.
+fn block(statement: &str, parameters: &[Option<String>; 3], ending: &str) -> String {
+    let [slot, position, walsender] = parameters.each_ref().map(|value| value.as_deref().unwrap_or("null"));
+    let body = format!(
+        "declare
+           rows bigint;
+         begin
+           execute {} using {slot}::text, {position}::pg_lsn, {walsender}::integer;
+           get diagnostics rows = row_count;
+           if rows = 0 then
+             raise 'the slot has changed hands, or its row in postrider.relay was not updated';
+           end if;
+           {ending}
+         end",
+        literal(statement)
+    );
+    format!("do {}", literal(&body))
+}
+
+/// Reads a column of the only row in `messages`.
+fn number(messages: &[SimpleQueryMessage], column: &str) -> Option<i64> {
+    messages.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(column)?.parse().ok(),
+        _ => None,
+    })
 }

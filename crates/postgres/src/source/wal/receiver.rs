@@ -6,8 +6,8 @@
 use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pgwire_replication::protocol::framing::write_copy_data;
@@ -45,6 +45,8 @@ struct Shared {
     reported: AtomicU64,
     /// The highest position in a message from the server.
     arrived: AtomicU64,
+    /// See [`send_status_update`].
+    is_in_quorum: AtomicBool,
     reply_requested: Notify,
     finish: Notify,
 }
@@ -96,6 +98,13 @@ impl Receiver {
         });
     }
 
+    /// Says whether the server counts the relay among the candidates of a quorum. A change is reported at once.
+    pub(super) fn set_in_quorum(&self, is_in_quorum: bool) {
+        if self.shared.is_in_quorum.swap(is_in_quorum, Relaxed) != is_in_quorum {
+            self.shared.reply_requested.notify_one();
+        }
+    }
+
     pub(super) fn reported(&self) -> Lsn {
         Lsn(self.shared.reported.load(Relaxed))
     }
@@ -142,7 +151,7 @@ async fn report(
     let mut is_last = false;
     loop {
         let position = *acknowledged.borrow_and_update();
-        send_status_update(&mut writer, position, position.0 > shared.reported.load(Relaxed)).await?;
+        send_status_update(&mut writer, position, shared).await?;
         shared.reported.store(position.0, Relaxed);
         if is_last {
             return wire::send(&mut writer, |out| {
@@ -170,11 +179,14 @@ async fn report(
 ///
 /// Only the flush position moves the slot, but a walsender that has one is also a candidate for synchronous replication.
 /// With `synchronous_standby_names = '*'`, every commit would then wait for the relay, including the relay's own. So the
-/// flush position is sent only if it `is_raised`, and a second update in the same packet withdraws it.
+/// flush position is sent only if it has risen, and a second update in the same packet withdraws it.
+///
+/// In a quorum the relay delays nobody, and keeps its flush position. Otherwise the server would log at each
+/// acknowledgement that it has a new candidate.
 async fn send_status_update(
     writer: &mut (impl AsyncWrite + Unpin),
     position: Lsn,
-    is_raised: bool,
+    shared: &Shared,
 ) -> Result<(), WireError> {
     /// Where an update has these positions. Zero means none.
     const FLUSHED: Range<usize> = 9..17;
@@ -183,8 +195,11 @@ async fn send_status_update(
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = unix_to_pg_timestamp(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
     let mut packet = Vec::new();
+    let (is_raised, is_kept) =
+        (position.0 > shared.reported.load(Relaxed), shared.is_in_quorum.load(Relaxed));
     // The first update must not confirm a commit that waits with `synchronous_commit = remote_apply`.
-    for omitted in is_raised.then_some(APPLIED).into_iter().chain([FLUSHED]) {
+    for omitted in (is_raised || is_kept).then_some(APPLIED).into_iter().chain((!is_kept).then_some(FLUSHED))
+    {
         let mut update = encode_standby_status_update(pgwire_replication::Lsn(position.0), now, false);
         update[omitted].fill(0);
         write_copy_data(&mut packet, &update).await?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::acknowledged;
 use super::frame::{OpenTransaction, Received};
 use super::receiver::Receiver;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -44,6 +45,8 @@ pub struct SlotStream {
     last_commit: Option<Lsn>,
     /// The same, among the transactions that may contain an event.
     last_event: Option<Lsn>,
+    /// The OID of `postrider.acknowledgement` as the stream encodes it, if the publication includes that table.
+    own_table: Option<[u8; 4]>,
 }
 
 impl SlotStream {
@@ -60,8 +63,35 @@ impl SlotStream {
         Self::resume(admin, target, report_every, Lsn(0)).await
     }
 
+    /// Returns the position below which every event is delivered. Call it before [`Self::resume`], once the recovery loop
+    /// has accepted the slot.
+    #[doc(hidden)]
+    pub async fn start_storing_positions(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
+        acknowledged::start(admin, slot).await
+    }
+
+    /// Stores `position` and waits until the synchronous standbys have it. Only then may it be reported.
+    ///
+    /// If no other WAL was written after `position`, this returns what [`Self::next_xid`] will return until another
+    /// transaction ends.
+    #[doc(hidden)]
+    pub async fn store_position(
+        admin: &Admin,
+        slot: &str,
+        walsender: i32,
+        position: Lsn,
+    ) -> Result<Option<i64>, Error> {
+        acknowledged::store(admin, slot, Some(walsender), position).await
+    }
+
+    /// The id after that of the latest transaction that has ended.
+    #[doc(hidden)]
+    pub async fn next_xid(admin: &Admin) -> Result<i64, Error> {
+        acknowledged::next_xid(admin).await
+    }
+
     /// Like [`Self::connect`], but skips to `delivered` if the slot is behind it. That position must come from
-    /// [`Admin::start_storing_positions`].
+    /// [`Self::start_storing_positions`].
     #[doc(hidden)]
     pub async fn resume(
         admin: &Admin,
@@ -82,7 +112,7 @@ impl SlotStream {
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
         let receiver = Receiver::spawn(socket, report_every);
-        let statement = relay_row::opened(&inspection);
+        let statement = relay_row::opened(admin, &inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
         let stream = SlotStream {
@@ -94,6 +124,7 @@ impl SlotStream {
             ended: None,
             last_commit: None,
             last_event: None,
+            own_table: None,
             watchdog: StreamWatchdog::new(server_limit),
             coverage: inspection.coverage,
         };
@@ -162,8 +193,16 @@ impl SlotStream {
         match &received.frame {
             Frame::Commit { .. } => self.open = None,
             Frame::Message { transactional: true, .. } => self.last_event = self.last_commit,
-            // A publication for all tables also sends the updates of `postrider.relay`.
-            Frame::Change(change) if change.starts_with(b"I") => self.last_event = self.last_commit,
+            // A publication for all tables also sends the relay's own writes, which must not cause further ones.
+            Frame::Change(change) => match change.split_first_chunk::<5>() {
+                Some((&[b'R', oid @ ..], name)) if name.starts_with(b"postrider\0acknowledgement\0") => {
+                    self.own_table = Some(oid);
+                }
+                Some((&[b'I', oid @ ..], _)) if Some(oid) != self.own_table => {
+                    self.last_event = self.last_commit
+                }
+                _ => {}
+            },
             _ => {}
         }
         received.frame
@@ -205,6 +244,12 @@ impl SlotStream {
     /// Acknowledges everything below the watermark within a few milliseconds. The position never moves back.
     pub fn report(&self, watermark: Watermark) {
         self.receiver.acknowledge(watermark.lsn());
+    }
+
+    /// Adapts the status updates to `synchronous_standby_names`. Call it after each check, with `None` if that has failed.
+    #[doc(hidden)]
+    pub fn on_checked(&self, inspection: Option<&Inspection>) {
+        self.receiver.set_in_quorum(inspection.is_some_and(|found| found.standbys.relay_is_in_quorum()));
     }
 
     /// Whether an insert or a logical message has arrived that a restart at `position` would read again.
@@ -293,7 +338,7 @@ impl SlotStream {
         }
         self.admin.record_checkpoint(&self.target, &inspection, true).await?;
         self.admin
-            .batch("record the drain", Operation::Relay, &relay_row::drained(self.target.slot()))
+            .batch("record the drain", Operation::Relay, &relay_row::drained(&self.admin, self.target.slot()))
             .await?;
         Ok(facts.confirmed_flush_lsn)
     }

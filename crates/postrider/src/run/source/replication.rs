@@ -64,6 +64,8 @@ pub(crate) struct Replication {
     last_check: Option<CheckId>,
     /// Since when the checks have been failing, and the latest error.
     check_failure: Option<(Instant, Error)>,
+    /// When [`EventSource::next`] last returned a frame, or else when the session started.
+    last_frame_at: Instant,
     /// Completes when another host has been promoted during the session.
     superseded: Option<BoxFuture<'static, String>>,
     stall: StallDetector,
@@ -163,6 +165,7 @@ impl Replication {
             running_check: None,
             last_check: None,
             check_failure: None,
+            last_frame_at: Instant::now(),
             superseded: None,
             stall: StallDetector::default(),
             delivered: None,
@@ -286,6 +289,7 @@ impl EventSource for Replication {
                     }
                     Ok(Wakeup::Frame(frame)) => {
                         self.stall.on_frame(&frame);
+                        self.last_frame_at = Instant::now();
                         return SourceEvent::Frame(frame);
                     }
                     Ok(Wakeup::Blocked(unsendable)) => return self.on_blocked(unsendable),
@@ -294,6 +298,7 @@ impl EventSource for Replication {
                     Err(error) => return self.fail(error),
                 },
                 Some(frame) = OptionFuture::from(self.backfill.as_mut().map(BackfillReader::next)), if accepting => {
+                    self.last_frame_at = Instant::now();
                     return frame.map_or_else(|error| self.fail(error), SourceEvent::Frame);
                 }
             }

@@ -77,6 +77,16 @@ mod versioned {
 
         #[tokio::test]
         async fn saturated_relay_does_not_block_shutdown() -> Result<()> {
+            stop_while_saturated(false).await
+        }
+
+        /// The relay cannot connect to learn that the server is shutting down.
+        #[tokio::test]
+        async fn saturated_relay_behind_a_refusing_proxy_does_not_block_shutdown() -> Result<()> {
+            stop_while_saturated(true).await
+        }
+
+        async fn stop_while_saturated(is_refused: bool) -> Result<()> {
             let options = Options::postgres_link().set("limits.in_flight_events", "50");
             run_scenario("stop, saturated", options, async |scenario| {
                 scenario.start_under_load().await?;
@@ -84,6 +94,9 @@ mod versioned {
                 // Write more than the socket buffers can hold.
                 scenario.env.write_backlog(&Backlog { transactions: 10_000, ..Backlog::default() }).await?;
                 println!("outstanding: {}", scenario.wait_outstanding(50).await?);
+                if is_refused {
+                    scenario.postgres_link().refuse().await?;
+                }
                 let acknowledged = stop(scenario).await?;
                 scenario.servers.rabbitmq.start_again().await?;
                 start(scenario, acknowledged).await?;

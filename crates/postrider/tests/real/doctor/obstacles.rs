@@ -18,7 +18,8 @@ const FUNCTIONS: &str = "
 
 /// Everything that `doctor` could change.
 const STATE: &str = "select concat(
-    (select array_agg(t::text) from postrider.relay t), (select array_agg(t::text) from postrider.outbox t),
+    (select array_agg(t::text) from postrider.relay t), (select array_agg(t::text) from postrider.acknowledgement t),
+    (select array_agg(concat(t, t.xmax)) from postrider.outbox t),
     (select array_agg(t::text) from postrider.quarantine t), (select array_agg(t::text) from postrider.existing t),
     (select array_agg(t::text) from archive t), (select array_agg(last_value order by sequencename) from pg_sequences),
     (select array_agg(confirmed_flush_lsn) from pg_replication_slots where database = current_database()))";
@@ -163,8 +164,61 @@ async fn an_unmarked_row_is_found_behind_many_marked_ones() -> Result<()> {
     expect_error(&mut Doctor::new(env), obstacle).await
 }
 
+/// An update or a delete stays in the statistics even if it is rolled back. The partition could then have had rows when it
+/// was attached.
+#[tokio::test]
+async fn a_rehearsal_opens_no_gap_in_a_new_partition() -> Result<()> {
+    let mut env = TestEnv::new("new partition").await?;
+    let name = env.name().to_owned();
+    env.execute(&format!(
+        "create table events (like postrider.outbox including defaults, sent_at timestamptz) partition by list (event_type);
+         alter table events replica identity full;
+         grant select, update, delete on events to postrider_relay;
+         alter publication {name} set table events;
+         alter publication {name} set (publish_via_partition_root = true)"
+    ))
+    .await?;
+    for (key, value) in
+        [("outbox.table", "public.events"), ("outbox.published_at", "sent_at"), ("prune.older_than", "1d")]
+    {
+        env.set(key, value);
+    }
+    env.admin.expect(&["init"]).await?;
+    env.admin.expect(&["recover", "--dismiss", "--yes"]).await?;
+    env.start_relay().await?.expect_drain().await?;
+    env.execute("create table placed (like events)").await?;
+    env.execute("alter table events attach partition placed for values in ('placed')").await?;
+    env.execute(
+        "insert into events (aggregate_type, aggregate_id, event_type) values ('order', '1', 'placed')",
+    )
+    .await?;
+    expect(&env.program, "doctor", 0).await?;
+    assert_eq!(env.text("select xmax::text from events").await?, "0", "the row was locked or changed");
+    assert_eq!(env.gap_causes().await?, "");
+    Ok(())
+}
+
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn a_migration_that_locks_the_outbox_is_not_an_error() -> Result<()> {
+        let mut env = TestEnv::new("locked outbox").await?;
+        env.execute(FUNCTIONS).await?;
+        env.write_event().await?;
+        for (key, value) in
+            [("outbox.published_at", "sent_at"), ("prune.older_than", "1d"), ("recover.auto", "true")]
+        {
+            env.set(key, value);
+        }
+        env.execute("begin; lock table postrider.outbox").await?;
+        let (stdout, _) = expect(&env.program, "doctor", 0).await?;
+        ensure!(
+            stdout.contains("prune.older_than was not fully tried") && !stdout.contains("cannot work"),
+            "{stdout}"
+        );
+        Ok(())
+    }
 
     #[tokio::test]
     async fn a_lock_of_another_application_on_the_relays_row_is_an_error() -> Result<()> {

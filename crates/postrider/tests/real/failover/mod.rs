@@ -2,6 +2,7 @@
 
 mod auto_recovery;
 mod cluster;
+mod copies;
 mod fleet;
 mod promotion;
 mod resume;

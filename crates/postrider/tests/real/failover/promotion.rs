@@ -38,7 +38,7 @@ async fn a_restarted_relay_verifies_the_slot_against_its_checkpoint() -> Result<
     let copy = cluster.wal_end().await?;
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
-    cluster.wait_until(0, &format!("select delivered_lsn >= '{copy}' from postrider.relay")).await?;
+    cluster.wait_until(0, &format!("select lsn >= '{copy}' from postrider.acknowledgement")).await?;
     relay.kill().await?;
     cluster.write().await?;
     cluster.advance_copy(1, copy).await?;
@@ -94,7 +94,7 @@ async fn generated_ids_are_the_same_after_a_promotion() -> Result<()> {
     cluster.deliver(&relay).await?;
     relay.kill().await?;
     // Without its stored position, the next relay starts at the copy of the slot.
-    cluster.execute("update postrider.relay set resume = null").await?;
+    cluster.execute("delete from postrider.acknowledgement").await?;
     cluster.fail_over(1, Stop::Immediate).await?;
     cluster.deliver(&cluster.start_relay().await?).await?;
     let deliveries = drain(&cluster.env.queue).await?;

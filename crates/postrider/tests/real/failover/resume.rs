@@ -18,26 +18,31 @@ async fn nothing_is_repeated_after_a_crash_or_a_restart_of_postgres() -> Result<
     Ok(())
 }
 
-/// Each case leaves a position in the row that lies beyond undelivered events.
+/// Each case leaves a stored position that lies beyond undelivered events.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_position_that_proves_nothing_is_not_skipped_to() -> Result<()> {
     let cluster = Cluster::single("not_resumed", PostgresOptions::default()).await?;
-    let forge =
-        "update postrider.relay set resume = resume || jsonb_build_object('lsn', pg_current_wal_flush_lsn())";
+    let forge = "select postrider.store_position(slot, pg_current_wal_flush_lsn()) from postrider.relay";
+    let dump = format!("{forge}; create temporary table dump as table postrider.acknowledgement");
+    let restore = "delete from postrider.acknowledgement; insert into postrider.acknowledgement table dump";
     let cases = [
         // Release 0.2.0 has predicted a position, before an upgrade or after a downgrade.
         "update postrider.relay set watermark = null, acknowledged_lsn = pg_current_wal_flush_lsn();
          update postrider.relay set delivered_lsn = acknowledged_lsn - 1"
             .to_owned(),
+        // Release 0.3.0 has stored a position, which may have come from another server.
+        "update postrider.relay set resume = jsonb_build_object('lsn', pg_current_wal_flush_lsn(), 'timeline', 1,
+           'origin', concat_ws('/', system_identifier, pg_relation_filenode(tableoid), extract(epoch from created_at)))"
+            .to_owned(),
         // An earlier release has recorded another slot.
-        format!("{forge}, created_at = now()"),
-        // The row comes from a dump.
+        format!("{forge}; update postrider.relay set created_at = now()"),
+        // The position is copied by a transaction that happens to have the id of its writer.
+        format!("{dump}; {restore}"),
+        // The position comes from a dump.
         format!(
-            "{forge}; create temporary table dump as table postrider.relay;
-             truncate postrider.relay cascade; insert into postrider.relay table dump"
+            "{dump}; commit; alter table postrider.acknowledgement disable trigger stamp; {restore};
+             alter table postrider.acknowledgement enable always trigger stamp"
         ),
-        format!("{forge} || '{{\"timeline\": 2}}'"),
-        format!("{forge} || '{{\"lsn\": \"FF/0\"}}'"),
     ];
     let mut relay = cluster.start_relay().await?;
     for case in cases {
@@ -48,6 +53,49 @@ async fn a_position_that_proves_nothing_is_not_skipped_to() -> Result<()> {
         assert!(!relay.log_text().contains("resuming at"), "{case}");
     }
     cluster.verify(cluster.deliver(&relay).await?).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_position_survives_a_rewrite_of_its_table() -> Result<()> {
+    let mut cluster = Cluster::single("rewritten", PostgresOptions::default()).await?;
+    let mut relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    relay.kill().await?;
+    cluster.execute("vacuum (full, freeze) postrider.relay, postrider.acknowledgement").await?;
+    cluster.nodes[0].restart(Stop::Immediate).await?;
+    let relay = cluster.start_relay().await?;
+    relay.wait_log("resuming at", LIMIT).await?;
+    assert_eq!(cluster.verify(cluster.deliver(&relay).await?).await?.duplicates, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_snapshot_does_not_make_positions_more_expensive() -> Result<()> {
+    let cluster = Cluster::single("old_snapshot", PostgresOptions::default()).await?;
+    let (report, sql) = (cluster.sql(0).await?, cluster.sql(0).await?);
+    report.batch_execute("begin isolation level repeatable read; select from postrider.outbox").await?;
+    let mut relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    relay.kill().await?;
+    let version =
+        async || anyhow::Ok(sql.query_one("select ctid::text from postrider.relay", &[]).await?.get(0));
+    let store =
+        "select postrider.store_position(slot, pg_current_wal_insert_lsn()), postrider.stored_position(slot)
+                 from postrider.relay";
+    let (before, mut buffers): (String, _) = (version().await?, Vec::new());
+    for stores in [1000, 10_000] {
+        let repeat =
+            format!("do $$ begin for n in 1..{stores} loop execute '{store}'; commit; end loop; end $$");
+        sql.batch_execute(&repeat).await?;
+        let plan = sql.query(&format!("explain (analyze, buffers) {store}"), &[]).await?;
+        let hits = plan.iter().find_map(|line| line.get::<_, &str>(0).split_once("shared hit="));
+        let hits = hits.and_then(|(_, rest)| rest.split(' ').next()?.parse::<u64>().ok());
+        buffers.push(hits.context("the plan shows its buffers")?);
+    }
+    // A split of an index page costs a few more.
+    assert!(buffers[1] <= buffers[0] + 8, "{buffers:?}");
+    assert_eq!(version().await?, before, "the relay's row was rewritten");
+    Ok(())
 }
 
 mod extended {

@@ -37,27 +37,22 @@ async fn a_frozen_walsender_makes_the_relay_not_ready() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_row_that_cannot_be_written_makes_the_relay_not_ready() -> Result<()> {
+async fn a_position_that_cannot_be_stored_makes_the_relay_not_ready() -> Result<()> {
     let mut cluster = Cluster::single("relay_row", PostgresOptions::default()).await?;
     cluster.env.set("http.stalled_after_ms", "1000");
     let mut relay = cluster.start_relay().await?;
     let sql = cluster.sql(0).await?;
-    let pid: i32 = sql.query_one("select pg_backend_pid()", &[]).await?.get(0);
     for (fault, cause, repair) in [
+        ("begin; select from postrider.acknowledgement for update", "store the slot's position", "rollback"),
         (
-            "begin; select from postrider.relay for update",
-            format!("pid {pid} has locked the row"),
-            "rollback",
-        ),
-        (
-            "alter table postrider.relay add constraint frozen check (false) not valid",
-            "violates check constraint".to_owned(),
-            "alter table postrider.relay drop constraint frozen",
+            "alter table postrider.acknowledgement add constraint frozen check (false) not valid",
+            "violates check constraint",
+            "alter table postrider.acknowledgement drop constraint frozen",
         ),
     ] {
         sql.batch_execute(fault).await?;
         cluster.write().await?;
-        wait_stalled(&relay, &cause).await.with_context(|| relay.log_text())?;
+        wait_stalled(&relay, cause).await.with_context(|| relay.log_text())?;
         sql.batch_execute(repair).await?;
         relay.wait_ready(LIMIT).await?;
     }

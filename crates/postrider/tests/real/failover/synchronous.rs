@@ -16,6 +16,8 @@ const EVENT: &str = "insert into postrider.outbox (aggregate_type, aggregate_id,
 const WAITING: &str =
     "select true from pg_stat_activity where wait_event = 'SyncRep' and query like 'insert%'";
 
+const NO_SESSIONS: &str = "select count(*) = 0 from pg_stat_activity where usename = 'postrider_relay'";
+
 /// Returns a cluster whose standby is stopped, so that the relay gets the first walsender and wins any tie.
 async fn with_stopped_standby(test: &str, source: Source) -> Result<Cluster> {
     let mut cluster = Cluster::with_standby(test, PostgresOptions::default()).await?;
@@ -55,6 +57,76 @@ async fn commits_flow_if_a_wildcard_matches_the_relay() -> Result<()> {
     cluster.set(0, "synchronous_standby_names", "*")?;
     relay.wait_log("the relay counts as a synchronous standby", LIMIT).await?;
     cluster.expect_finding("PR-050", "the relay counts as a synchronous standby").await?;
+    expect_commits(&cluster, &mut relay).await
+}
+
+/// Waits until a commit that began after this call has waited for a standby, and returns its process.
+async fn next_waiter(cluster: &Cluster, relay: &Relay) -> Result<i32> {
+    let sql = cluster.sql(0).await?;
+    let query =
+        "select pid from pg_stat_activity where wait_event = 'SyncRep' and usename = 'postrider_relay'
+                 and query_start > (select backend_start from pg_stat_activity where pid = pg_backend_pid())";
+    let waiter = async || Ok(sql.query(query, &[]).await?.first().map(|row| row.get(0)));
+    eventually("the relay to wait for a standby", LIMIT, waiter).await.with_context(|| relay.log_text())
+}
+
+/// No standby is connected, so any commit that returns was confirmed by the relay.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_relay_confirms_no_commit_in_place_of_a_standby() -> Result<()> {
+    let cluster = Cluster::single("no_standby", PostgresOptions::default()).await?;
+    let mut relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    cluster.set(0, "synchronous_standby_names", "absent")?;
+    cluster.wait_until(0, "select current_setting('synchronous_standby_names') = 'absent'").await?;
+    // The checkpointer puts the setting into effect.
+    cluster.execute("checkpoint").await?;
+    let sql = cluster.sql(0).await?;
+    let commit = sql.query_one(EVENT, &[&"{}"]);
+    let faults = async {
+        cluster.wait_until(0, WAITING).await?;
+        let end = cluster.wal_end().await?;
+        next_waiter(&cluster, &relay).await?;
+        cluster.set(0, "synchronous_standby_names", "*")?;
+        for signal in ["pg_cancel_backend", "pg_terminate_backend"] {
+            cluster.execute(&format!("select {signal}({})", next_waiter(&cluster, &relay).await?)).await?;
+        }
+        // The stored position is now beyond the waiting commit, and the next relay would resume there.
+        relay.kill().await?;
+        cluster.wait_until(0, NO_SESSIONS).await?;
+        relay = cluster.program().run()?;
+        wait_detail(&relay, "a synchronous standby is not connected").await?;
+        next_waiter(&cluster, &relay).await?;
+        ensure!(cluster.env.slot().await?.confirmed_flush_lsn < end, "{}", relay.log_text());
+        cluster.wait_until(0, WAITING).await
+    };
+    tokio::select! {
+        result = commit => bail!("the commit has ended without a standby: {result:?}"),
+        result = faults => result?,
+    }
+    cluster.set(0, "synchronous_standby_names", "")?;
+    cluster.deliver(&relay).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quorum_announces_the_relay_only_once() -> Result<()> {
+    let cluster = Cluster::with_standby("quorum", PostgresOptions::default()).await?;
+    cluster.set(0, "synchronous_standby_names", "ANY 1 (*)")?;
+    let mut relay = cluster.start_relay().await?;
+    expect_commits(&cluster, &mut relay).await?;
+    let announcements = || cluster.nodes[0].log().matches("is now a candidate for quorum").count();
+    let before = announcements();
+    for _ in 0..5 {
+        cluster.deliver(&relay).await?;
+    }
+    assert_eq!(announcements(), before);
+    // With priorities, the relay must give its place back.
+    cluster.set(0, "synchronous_standby_names", "*")?;
+    cluster
+        .wait_until(
+            0,
+            "select true from pg_stat_replication where usename = 'postrider_relay' and flush_lsn is null",
+        )
+        .await?;
     expect_commits(&cluster, &mut relay).await
 }
 
@@ -116,6 +188,27 @@ mod extended {
             ensure!(relay.terminate(LIMIT).await?.success(), "{names}: {}", relay.log_text());
             cluster.set(0, "synchronous_standby_names", "")?;
             cluster.nodes[1].stop(Stop::Fast).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_session_is_left_waiting_for_a_missing_standby() -> Result<()> {
+        for source in [Source::Wal, Source::Polling] {
+            let mut cluster = with_stopped_standby("left_waiting", source).await?;
+            cluster.env.set("limits.drain_timeout_ms", "2000");
+            if source == Source::Wal {
+                cluster.env.set("canary.every_s", "1");
+            }
+            let mut relay = cluster.start_relay().await?;
+            cluster.set(0, "synchronous_standby_names", "absent")?;
+            wait_detail(&relay, "the synchronous standby absent is not").await?;
+            // This event has to be quarantined.
+            cluster.env.execute("set synchronous_commit = local").await?;
+            cluster.env.sql.query_one(EVENT, &[&r#"{"CC": 1}"#]).await?;
+            next_waiter(&cluster, &relay).await?;
+            relay.terminate(LIMIT).await?;
+            cluster.wait_until(0, NO_SESSIONS).await.with_context(|| relay.log_text())?;
         }
         Ok(())
     }

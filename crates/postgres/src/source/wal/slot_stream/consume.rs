@@ -42,7 +42,8 @@ impl SlotStream {
     }
 }
 
-/// Sets `watermark` to a position inside the transaction's commit record, which is longer than 32 bytes.
+/// Sets `watermark` to a position inside the transaction's commit record, which is longer than 32 bytes. The commit waits
+/// for the synchronous standbys, like every other write of a position that is then acknowledged.
 ///
 /// The WAL size of the update is not known in advance, so each attempt predicts it from the previous one. If other
 /// sessions write too much for that to work, the last statement stores a position before the commit.
@@ -57,6 +58,7 @@ fn record_own_commit(slot: &str, checkpoint: Option<&Checkpoint>) -> String {
            start pg_lsn;
            size numeric := 0;
          begin
+           set local synchronous_commit = on;
            for attempt in 1..8 loop
              start := pg_current_wal_insert_lsn();
              update postrider.relay set watermark = start + (size + 16), drained_at = now(){checkpoint} where slot = {slot};

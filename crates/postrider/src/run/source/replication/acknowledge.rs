@@ -7,17 +7,17 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use postrider_postgres::{Admin, Error, Inspection, SlotStream};
+use postrider_postgres::{Admin, Error, SlotStream};
 use postrider_relay::{Lsn, Watermark};
 use tokio::time::{sleep, timeout};
 
-/// The pause after a failure. Waiting for the row's lock also delays the checks, which share the connection.
+/// The pause after a failure. Waiting for a lock or a standby also delays the checks, which share the connection.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// The most that an idle slot stays behind. It must exceed the WAL of one store, including full-page images.
 const IDLE_LAG_BYTES: u64 = 64 * 1024;
 
 enum Stored {
-    /// With the result of [`Admin::store_position`].
+    /// With the result of [`SlotStream::store_position`].
     Yes(Option<i64>),
     /// No other transaction has ended since the previous store.
     NotNeeded,
@@ -28,9 +28,7 @@ pub(super) struct Acknowledger {
     /// The connection of the latest successful check.
     admin: Admin,
     slot: String,
-    /// Whether `synchronous_standby_names` matched the relay at that check.
-    is_synchronous: bool,
-    /// The last position that was stored, and when.
+    /// The last position that this session has stored, and when. The standbys may lack one that an earlier session stored.
     stored: (Lsn, Instant),
     /// The server's next transaction id if the last store was the only write after its position.
     idle_xid: Option<i64>,
@@ -46,13 +44,12 @@ pub(super) struct Acknowledger {
 }
 
 impl Acknowledger {
-    pub(super) fn new(admin: &Admin, slot: &str, stored: Lsn) -> Self {
+    pub(super) fn new(admin: &Admin, slot: &str) -> Self {
         let now = Instant::now();
         Self {
             admin: admin.clone(),
             slot: slot.to_owned(),
-            is_synchronous: false,
-            stored: (stored, now),
+            stored: (Lsn(0), now),
             idle_xid: None,
             active_at: now,
             pending: None,
@@ -67,9 +64,8 @@ impl Acknowledger {
     }
 
     /// Makes [`Self::proceed`] try again if a watermark is not stored yet. Every watermark follows a call of this method.
-    pub(super) fn on_checked(&mut self, admin: &Admin, inspection: &Inspection) {
+    pub(super) fn on_checked(&mut self, admin: &Admin) {
         (self.admin, self.is_due) = (admin.clone(), true);
-        self.is_synchronous = inspection.standbys.relay_is_synchronous().is_some();
     }
 
     /// Reports the pending watermark, or starts to store it. Call it before each [`Self::stored`].
@@ -88,12 +84,11 @@ impl Acknowledger {
         let is_pausing = stored_at.elapsed() < stored_at.saturating_duration_since(self.active_at);
         let idle_xid = self.idle_xid.filter(|_| is_pausing);
         let (admin, slot, pid) = (self.admin.clone(), self.slot.clone(), stream.walsender_pid());
-        let is_synchronous = self.is_synchronous;
         let store = async move {
-            if idle_xid.is_some() && idle_xid == Some(admin.next_xid().await?) {
+            if idle_xid.is_some() && idle_xid == Some(SlotStream::next_xid(&admin).await?) {
                 return Ok(Stored::NotNeeded);
             }
-            let stored = admin.store_position(&slot, pid, watermark.lsn(), is_synchronous).await;
+            let stored = SlotStream::store_position(&admin, &slot, pid, watermark.lsn()).await;
             if stored.is_err() {
                 sleep(FAILURE_PAUSE).await;
             }

@@ -11,8 +11,8 @@ use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
 
-/// The connection counts as dead when the stream has been silent and checks have failed for this long. Silence
-/// alone is normal on an idle server.
+/// The session ends when no frame has been read and checks have failed for this long. Either the connection is dead, or
+/// the buffer is full and hides the keepalives of a server that is shutting down and waits for the relay to leave.
 const DEAD_AFTER: Duration = Duration::from_secs(8);
 
 /// The result of a check.
@@ -95,6 +95,9 @@ impl Replication {
         if let Ok(inspection) = &result.inspection {
             self.observe(inspection, result.is_busy);
         }
+        if let State::Streaming(streaming) = &self.state {
+            streaming.stream.on_checked(result.inspection.as_deref().ok());
+        }
         let acknowledged = self.acknowledged();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
         Some(match (&mut self.state, result.inspection) {
@@ -118,7 +121,7 @@ impl Replication {
             (State::Streaming(streaming), Ok(inspection)) => {
                 let Streaming { stream, acks } = &mut **streaming;
                 if let Some(admin) = &self.admin {
-                    acks.on_checked(admin, &inspection);
+                    acks.on_checked(admin);
                 }
                 self.check_failure = None;
                 let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));
@@ -139,10 +142,10 @@ impl Replication {
                 self.on_fenced(error);
                 return None;
             }
-            (State::Streaming(streaming), Err(error)) => {
+            (State::Streaming(_), Err(error)) => {
                 let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
                 self.check_failure = Some((since, error));
-                if since.elapsed().min(streaming.stream.silence()) <= DEAD_AFTER {
+                if since.elapsed().min(self.last_frame_at.elapsed()) <= DEAD_AFTER {
                     return Some(unreachable);
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";

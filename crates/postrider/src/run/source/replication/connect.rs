@@ -1,6 +1,7 @@
 //! Starts a replication session: runs the recovery loop, then takes the slot if that is its last step.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::TryFutureExt as _;
 use postrider_postgres::{
@@ -160,11 +161,11 @@ impl Replication {
         let connect = async move {
             let history = admin.timeline_history(&target).await?;
             admin.repair_earlier_restore(target.slot()).await?;
-            let delivered = admin.start_storing_positions(target.slot(), &history).await?;
+            let delivered = SlotStream::start_storing_positions(&admin, target.slot()).await?;
             // A backfill leaves the slot where it is.
             let start = if sends_backfill { Lsn(0) } else { delivered };
             let stream = SlotStream::resume(&admin, &target, report_every, start).await?;
-            let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot(), delivered) };
+            let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot()) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
             Ok(Found::Connected(Box::new(Connected {
@@ -184,6 +185,7 @@ impl Replication {
         let (walsender_pid, tables) = (streaming.stream.walsender_pid(), streaming.stream.followed_tables());
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.driver.on_session_start(Source::Wal);
+        self.last_frame_at = Instant::now();
         (self.state, self.backfill) = (State::Streaming(Box::new(streaming)), backfill);
         self.warn_about_coverage(&inspection);
         self.session_server = admin.pinned_server();
