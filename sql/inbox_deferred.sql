@@ -396,7 +396,7 @@ begin
     if message.message_id is null then
         known := 'invalid';
     else
-        if reason in ('failed', 'poison', 'crashed') then
+        if reason in ('failed', 'poison') then
             perform postrider.inbox_set_baseline(consumer, message_id, aggregate, message.seq, source);
         end if;
         message.key := postrider.inbox_key(consumer, source, aggregate, message_id);
