@@ -45,12 +45,13 @@ grant select, delete on postrider.existing to postrider_relay;
 grant insert on postrider.existing to postrider_relay;
 
 grant select on postrider.command, postrider.relay, postrider.quarantine to postrider_operator;
--- To mend what is parked; its state is the relay's, which is asked by a row in postrider.command.
+-- Operators can correct a quarantined message. They change its state only through postrider.decide.
 grant update (exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s, headers, body, further)
     on postrider.quarantine to postrider_operator;
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 
+grant execute on function postrider.decide to postrider_operator;
 -- `postrider erase` also needs DELETE on the outbox.
 grant execute on function postrider.erase to postrider_operator;
 grant execute on function postrider.cancel_stored to postrider_operator;

@@ -26,8 +26,8 @@ create table if not exists postrider.outbox (
     insert_order   bigint default extract(epoch from clock_timestamp()) * 1000000  -- orders the rows for recover and replay
 );
 
--- What operators ask of the relay. It reads the requests from its own slot, between the events, so
--- that each takes effect at one place in the order; the right to ask is the right to insert.
+-- What operators ask of the relay, which reads the requests from its slot like events. A request whose argument has the
+-- member "applied" only announces a change that postrider.decide has already made.
 create table if not exists postrider.command (
     id           bigint generated always as identity primary key,
     verb         text not null,
@@ -66,7 +66,10 @@ create table if not exists postrider.relay (
     skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
     resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
-    written_at        timestamptz           -- set only by stamp_relay, to recognize a row that was copied from another server
+    written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
+    last_decision     bigint,               -- the id of the last request that postrider.decide has applied
+    decisions_seen    jsonb                 -- the relay's session, the last of those ids that it has seen, and the ids
+                                            -- that still have an event at the broker: {"session", "id", "unsettled"}
 );
 
 -- Of a table that an earlier version made.
@@ -87,7 +90,9 @@ alter table postrider.relay
     add column if not exists skipped jsonb,
     add column if not exists resume jsonb,
     add column if not exists existing_positions int8multirange,
-    add column if not exists written_at timestamptz;
+    add column if not exists written_at timestamptz,
+    add column if not exists last_decision bigint,
+    add column if not exists decisions_seen jsonb;
 
 -- The position that each relay last stored before acknowledging it, up to ten times per second. Each position is a new
 -- row that replaces the previous one. While an old snapshot keeps the deleted rows, the index still leads straight to the
@@ -473,47 +478,170 @@ begin
 end
 $$;
 
+-- Identifies the session that holds the slot or the lease, or returns null if there is none.
+create or replace function postrider.active_session(relay_name text) returns text
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    if exists (select from postrider.relay r where r.slot = relay_name and r.source = 'polling') then
+        return (select encode(sha256(convert_to(p.holder, 'UTF8')), 'hex') from postrider.poller p
+            where p.slot = relay_name and postrider.is_leased(p));
+    end if;
+    return (select s.active_pid || '/' || extract(epoch from pg_postmaster_start_time()) from pg_replication_slots s
+        where s.slot_name = relay_name and s.database = current_database());
+end
+$$;
+
+grant execute on function postrider.active_session to public;
+
+-- Applies an operator's decision to the stored events of one relay: all undelivered events of the given aggregates, and
+-- the events at the given positions. It returns the ids of the requests that announce the decision to the relay, and the
+-- number of changed rows. This function is internal; use the commands.
+--
+-- A request's argument has the member "sender" if that session of the relay may have loaded one of the events. The caller
+-- then waits until relay.decisions_seen has the request, because the event becomes delivered if the broker confirms it.
+--
+-- A relay before release 0.4 does not expect its rows to change. While one is active, a retry, park or discard is only
+-- submitted for it to execute, and `changed` is null.
+create or replace function postrider.decide(relay_name text, action text, aggregates bytea[], commit_lsns pg_lsn[],
+    indexes bigint[], source_end pg_lsn, out requests bigint[], out changed bigint)
+language plpgsql security definer set search_path = pg_catalog, pg_temp
+set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
+declare
+    old_states text[];
+    new_state text;
+    seen jsonb;
+    active text;
+    is_old_relay boolean;
+    part record;
+    entry record;
+    request bigint;
+    part_rows bigint;
+    entry_rows bigint;
+    may_be_loaded boolean;
+begin
+    select t.old_states::text[], t.new_state into old_states, new_state
+    from (values
+        ('retry',   '{parked, scheduled}',                   'released'),
+        ('park',    '{released}',                            'parked'),
+        ('discard', '{parked, released}',                    'discarded'),
+        ('cancel',  '{scheduled}',                           'cancelled'),
+        ('erase',   '{parked, released, waiting, scheduled}', 'discarded')) t (name, old_states, new_state)
+    where t.name = action;
+    if not found then
+        raise invalid_parameter_value using message = format('unknown action %L', action),
+            hint = 'Use retry, park, discard, cancel or erase.';
+    end if;
+    requests := '{}';
+    changed := 0;
+    if coalesce(cardinality(aggregates), 0) + coalesce(cardinality(commit_lsns), 0) = 0 then
+        return;
+    end if;
+
+    -- Each of the relay's transactions on the quarantine takes this lock too. A switch of the source replaces the row,
+    -- so a statement that has waited for the switch finds none.
+    for attempt in 1..2 loop
+        select r.decisions_seen into seen from postrider.relay r where r.slot = relay_name for update;
+        exit when found;
+    end loop;
+    active := postrider.active_session(relay_name);
+    is_old_relay := active is not null and active is distinct from seen ->> 'session';
+    if is_old_relay and action in ('retry', 'park', 'discard') then
+        changed := null;
+    end if;
+
+    -- One request names at most 1,000 aggregates and positions.
+    for part in
+        select array_agg(e.key) filter (where e.key is not null) as keys,
+            array_agg(e.commit_lsn) filter (where e.key is null) as lsns, array_agg(e.index) filter (where e.key is null) as indexes
+        from (select *, (row_number() over () - 1) / 1000 as number from (
+            select k, null::pg_lsn, null::bigint from unnest(aggregates) k
+            union all
+            select null, * from unnest(commit_lsns, indexes)) n (key, commit_lsn, index)) e
+        group by e.number order by e.number
+    loop
+        request := nextval(pg_get_serial_sequence('postrider.command', 'id'));
+        part_rows := 0;
+        -- The relay loads released, waiting and due rows, and keeps them until it has seen the decision that stops them.
+        may_be_loaded := active is not null and action <> 'retry' and exists (
+            select from (
+                select q.* from unnest(part.keys) k, lateral (
+                    select q.state, q.due_at, q.command_id from postrider.quarantine q
+                    where q.slot = relay_name and q.aggregate_key = k and q.state in ('parked', 'released') offset 0) q
+                union all
+                select q.* from unnest(part.lsns, part.indexes) n (commit_lsn, index), lateral (
+                    select q.state, q.due_at, q.command_id from postrider.quarantine q
+                    where (q.slot, q.commit_lsn, q.index) = (relay_name, n.commit_lsn, n.index) offset 0) q) q
+            where q.state in ('released', 'waiting') or q.state = 'scheduled' and q.due_at <= clock_timestamp()
+                or q.command_id > (seen ->> 'id')::bigint or seen -> 'unsettled' @> to_jsonb(q.command_id));
+
+        -- A statement for each entry uses an index whatever the table's statistics say.
+        if changed is not null then
+            for entry in select unnest(part.keys) as key loop
+                update postrider.quarantine q set state = new_state, command_lsn = null, command_index = null,
+                    command_id = request, changed_by = session_user, changed_at = now()
+                where q.slot = relay_name and q.aggregate_key = entry.key and q.state in ('parked', 'released')
+                    and q.scope = 'key' and q.state = any (old_states);
+                get diagnostics entry_rows = row_count;
+                part_rows := part_rows + entry_rows;
+            end loop;
+            for entry in select unnest(part.lsns) as commit_lsn, unnest(part.indexes) as index loop
+                update postrider.quarantine q set state = new_state, command_lsn = null, command_index = null,
+                    command_id = request, changed_by = session_user, changed_at = now()
+                where (q.slot, q.commit_lsn, q.index) = (relay_name, entry.commit_lsn, entry.index) and q.state = any (old_states);
+                get diagnostics entry_rows = row_count;
+                part_rows := part_rows + entry_rows;
+            end loop;
+            changed := changed + part_rows;
+        end if;
+
+        insert into postrider.command (id, verb, argument) overriding system value
+        values (request, case when action in ('cancel', 'erase') then 'discard' else action end,
+            jsonb_strip_nulls(jsonb_build_object(
+                'slot', relay_name,
+                'before', source_end,
+                'aggregates', array(select encode(k, 'hex') from unnest(part.keys) k),
+                'positions', array(select n.commit_lsn::text || '/' || n.index from unnest(part.lsns, part.indexes) n (commit_lsn, index)),
+                'applied', case when not is_old_relay then part_rows end,
+                'sender', case when may_be_loaded then active end)));
+        requests := requests || request;
+    end loop;
+    if not is_old_relay then
+        update postrider.relay r set last_decision = request where r.slot = relay_name;
+    end if;
+end
+$$;
+
+revoke execute on function postrider.decide from public;
+
 -- Removes the message and the aggregate's name from the given quarantine rows, for `postrider erase`, and returns their
 -- number. An undelivered row becomes discarded. The row itself stays, so that the event is not sent if the slot resends it.
--- The request makes the relay drop the copies in its memory and release the aggregates.
 create or replace function postrider.erase(slots text[], commit_lsns pg_lsn[], indexes bigint[]) returns bigint
 language sql security definer set search_path = pg_catalog, pg_temp as $$
+    select postrider.decide(n.slot, 'erase', null, array_agg(n.commit_lsn), array_agg(n.index), null)
+    from unnest(slots, commit_lsns, indexes) n (slot, commit_lsn, index)
+    join postrider.quarantine q using (slot, commit_lsn, index)
+    where q.state <> 'delivered'
+    group by n.slot order by n.slot;
+
     with erased as (
         update postrider.quarantine q
-        set state = case when q.state in ('delivered', 'cancelled') then q.state else 'discarded' end,
-            cause = 'erased', detail = 'erased',
+        set cause = 'erased', detail = 'erased',
             aggregate_type = null, aggregate_id = null, exchange = null, routing_key = null, correlation_id = null,
             headers = case when q.headers::text like '%"postrider_replay"%' then '{"postrider_replay": true}' else '{}' end::json,
             body = null, outbox_row = null, further = null, changed_at = now(), changed_by = session_user
         from unnest(slots, commit_lsns, indexes) n (slot, commit_lsn, index)
         where (q.slot, q.commit_lsn, q.index) = (n.slot, n.commit_lsn, n.index)
-        returning q.slot, q.state, q.commit_lsn::text || '/' || q.index as position),
-    requests as (
-        insert into postrider.command (verb, argument)
-        select 'discard', jsonb_build_object('slot', e.slot, 'positions', jsonb_agg(e.position))
-        from (select *, row_number() over () / 1000 as part from erased where state = 'discarded') e
-        group by e.slot, e.part)
+        returning 1)
     select count(*) from erased
 $$;
 
 revoke execute on function postrider.erase from public;
 
 -- Cancels the given scheduled rows of one relay, for `postrider scheduled cancel`, and returns their number. Unlike
--- postrider.cancel, it leaves other relays and replays of the same event alone. The request makes the relay drop the
--- copies in its memory and count its rows again.
+-- postrider.cancel, it leaves other relays and replays of the same event alone.
 create or replace function postrider.cancel_stored(slot_name text, commit_lsns pg_lsn[], indexes bigint[]) returns bigint
 language sql security definer set search_path = pg_catalog, pg_temp as $$
-    with cancelled as (
-        update postrider.quarantine q set state = 'cancelled', changed_at = now(), changed_by = session_user
-        from unnest(commit_lsns, indexes) n (commit_lsn, index)
-        where (q.slot, q.commit_lsn, q.index) = (slot_name, n.commit_lsn, n.index) and q.state = 'scheduled'
-        returning q.commit_lsn::text || '/' || q.index as position),
-    requests as (
-        insert into postrider.command (verb, argument)
-        select 'discard', jsonb_build_object('slot', slot_name, 'positions', jsonb_agg(c.position))
-        from (select *, row_number() over () / 1000 as part from cancelled) c
-        group by c.part)
-    select count(*) from cancelled
+    select changed from postrider.decide(slot_name, 'cancel', null, commit_lsns, indexes, null)
 $$;
 
 revoke execute on function postrider.cancel_stored from public;
@@ -549,4 +677,4 @@ end
 $$;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 8 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 9 $$;

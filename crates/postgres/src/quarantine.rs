@@ -1,7 +1,7 @@
 //! Runs the relay's quarantine [`Task`]s against `postrider.quarantine`, one transaction per task.
 //!
-//! Only the relay that holds the slot may write. A transaction that can write first locks the slot's row in
-//! `postrider.relay`, which waits for any write of an earlier session. It then rolls back unless the slot's
+//! Of the relays, only the one that holds the slot may write. A transaction that can write first locks the slot's row in
+//! `postrider.relay`, which waits for any write of an earlier session and for any decision of an operator. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
 mod auto_retry;
@@ -9,13 +9,13 @@ mod compat;
 mod decisions;
 mod deleted_rows;
 mod headers;
+mod heads;
 mod load_index;
 mod mark_results;
 mod more_messages;
 mod next_batch;
 mod prune;
 pub(crate) mod rehearsal;
-mod request;
 mod rewrite;
 mod store;
 mod text_encoding;
@@ -63,6 +63,10 @@ pub struct Quarantine {
     lease: Option<LeaseHolder>,
     /// False if a transaction may have been left open.
     clean: bool,
+    /// Whether commands may change the rows while this session is active.
+    follows_decisions: bool,
+    /// Whether `postrider.relay` already says so.
+    is_session_recorded: bool,
 }
 
 impl Quarantine {
@@ -91,6 +95,8 @@ impl Quarantine {
             walsender_pid,
             lease: None,
             clean: true,
+            follows_decisions: true,
+            is_session_recorded: false,
         })
     }
 
@@ -122,8 +128,9 @@ impl Quarantine {
             self.admin.end(what, "rollback").await?;
             result = self.attempt(task, what, SCAN_TIMEOUT, true).await;
         }
-        self.clean = result.is_ok();
-        result
+        let (result, schema) = result?;
+        (self.clean, self.is_session_recorded) = (true, schema >= SchemaLevel::DECISIONS);
+        Ok(result)
     }
 
     /// Runs the task in one transaction, which may take `limit` plus the task's [`transfer_time`].
@@ -133,15 +140,20 @@ impl Quarantine {
         what: &'static str,
         limit: Duration,
         row_by_row: bool,
-    ) -> Result<TaskResult, Error> {
+    ) -> Result<(TaskResult, SchemaLevel), Error> {
         let transfer = transfer_time(task);
         let limit = limit + transfer;
         let run = async {
             let transaction = self.begin(what, limit, IDLE_TIMEOUT + transfer, task).await?;
-            Transaction { row_by_row, ..transaction }.run(task).await
+            let schema = transaction.schema;
+            Ok((Transaction { row_by_row, ..transaction }.run(task).await?, schema))
         };
         let timed_out = |_| Error::Outage(format!("{what}: no answer within {} s", limit.as_secs()));
         timeout(limit, Box::pin(run)).await.map_err(timed_out)?
+    }
+
+    fn must_record_session(&self) -> bool {
+        self.follows_decisions && !self.is_session_recorded
     }
 
     /// Begins a transaction, takes the lock and checks who holds the slot, in one round trip.
@@ -154,9 +166,7 @@ impl Quarantine {
     ) -> Result<Transaction<'_>, Error> {
         let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
         let synchronous = if is_durable(task) { "on" } else { "off" };
-        let is_on_waiting_rows =
-            matches!(task, Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } | Task::Survey(_));
-        let plans = if is_on_waiting_rows { waiting::INDEX_SCANS_ONLY } else { "" };
+        let plans = if needs_index_scans(task) { waiting::INDEX_SCANS_ONLY } else { "" };
         let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
         let (source, holder_and_position) = match self.lease {
             Some(holder) => (
@@ -177,6 +187,9 @@ impl Quarantine {
             (self.admin.0.client.begin_sql(), source == Source::Polling, SchemaLevel::SQL);
         let (row, needs_lock) =
             (format!("slot = {slot} and ({POLLS}) = {polls}"), waiting::needs_lock(task, &slot));
+        let records_session =
+            self.must_record_session().then(|| format!(" or {level} >= {}", SchemaLevel::DECISIONS.0));
+        let records_session = records_session.unwrap_or_default();
         // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
         let begin = format!(
             "{start};
@@ -184,8 +197,8 @@ impl Quarantine {
              set local statement_timeout = {limit_ms};
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
-             select 1 from postrider.relay r where {row} and {needs_lock} for update;
-             select slot from postrider.relay r where {row};
+             select 1 from postrider.relay r where {row} and ({needs_lock}{records_session}) for update;
+             select slot, to_jsonb(r) ->> 'last_decision' from postrider.relay r where {row};
              select {holder_and_position};
              select {level} as level, exists (select from pg_class
                where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
@@ -194,13 +207,16 @@ impl Quarantine {
         let Session { client, server, .. } = &*self.admin.0;
         let answer = client.raw.simple_query(&begin).await;
         let answer = answer.map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
-        let mut recorded = false;
+        let (mut recorded, mut last_decision) = (false, 0);
         let mut holder = None;
         let mut confirmed = None;
         let (mut schema, mut is_unlogged) = (SchemaLevel::default(), false);
         for message in &answer {
             match message {
-                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => recorded = true,
+                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => {
+                    (recorded, last_decision) =
+                        (true, row.get(1).and_then(|id| id.parse().ok()).unwrap_or_default());
+                }
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "pid" => {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
                     confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
@@ -223,6 +239,7 @@ impl Quarantine {
                 confirmed,
                 schema,
                 is_unlogged,
+                last_decision,
                 change: Mutex::default(),
                 row_by_row: false,
             }),
@@ -281,6 +298,7 @@ fn name_and_limit(task: &Task) -> (&'static str, Duration) {
         }
         Task::Request { action: Discard, .. } => ("discard from the quarantine", SCAN_TIMEOUT),
         Task::Request { action: Park, .. } => ("park again in the quarantine", SCAN_TIMEOUT),
+        Task::Refresh(_) => ("follow an operator's decision", BATCH_TIMEOUT),
         Task::Page { .. } => ("read retrying events from the quarantine", BATCH_TIMEOUT),
         Task::Delivered(_) => ("mark quarantined events as delivered", BATCH_TIMEOUT),
         Task::PutBack(..) => ("put back into the quarantine", SCAN_TIMEOUT),
@@ -291,6 +309,19 @@ fn name_and_limit(task: &Task) -> (&'static str, Duration) {
         Task::Recount { .. } => ("count the quarantine", SCAN_TIMEOUT),
         Task::Survey(_) => ("look for stored events and requests", SCAN_TIMEOUT),
     }
+}
+
+/// Whether the task's statements rely on [`waiting::INDEX_SCANS_ONLY`].
+fn needs_index_scans(task: &Task) -> bool {
+    matches!(
+        task,
+        Task::Read { .. }
+            | Task::ReadDue { .. }
+            | Task::Finish { .. }
+            | Task::Survey(_)
+            | Task::Delivered(_)
+            | Task::Refresh(_)
+    )
 }
 
 /// Whether the commit waits for the disk and synchronous standbys. Losing a task on waiting rows only repeats their
@@ -324,6 +355,8 @@ struct Transaction<'a> {
     schema: SchemaLevel,
     /// Whether the quarantine table is unlogged.
     is_unlogged: bool,
+    /// See [`TaskResult::last_decision`].
+    last_decision: i64,
     /// See [`TaskResult::change`].
     change: Mutex<RowCounts>,
 }
@@ -334,9 +367,11 @@ const PIPELINED: usize = 256;
 impl Transaction<'_> {
     /// Runs the task and commits.
     async fn run(self, task: &Task) -> Result<TaskResult, Error> {
+        self.record_session().await?;
         let output = self.perform(task).await?;
         self.owner.admin.end(self.what, "commit").await?;
-        Ok(TaskResult { output, change: self.change.into_inner().unwrap_or_else(PoisonError::into_inner) })
+        let change = self.change.into_inner().unwrap_or_else(PoisonError::into_inner);
+        Ok(TaskResult { output, change, last_decision: self.last_decision })
     }
 
     async fn perform(&self, task: &Task) -> Result<TaskOutput, Error> {
@@ -350,6 +385,7 @@ impl Transaction<'_> {
             Task::Request { action: Retry, request, arrival } => self.release(request, *arrival).await?,
             Task::Request { action: Discard, request, arrival } => self.discard(request, *arrival).await?,
             Task::Request { action: Park, request, arrival } => self.park(request, *arrival).await?,
+            Task::Refresh(refresh) => self.refresh(refresh).await?,
             Task::AutoRetry => self.auto_retry().await?,
             Task::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
             Task::Delivered(positions) => self.mark_delivered(positions).await?,
@@ -361,7 +397,7 @@ impl Transaction<'_> {
                 self.finish(delivered, failed, replays).await?;
                 TaskOutput::Done
             }
-            Task::Recount { expected } => self.recount(*expected).await?,
+            Task::Recount { expected, last_decision } => self.recount(*expected, *last_decision).await?,
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey).await?)),
         })
     }

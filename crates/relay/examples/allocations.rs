@@ -73,7 +73,8 @@ fn run_outputs(relay: &mut Relay, number: u64) {
                 relay.on_publish_result(at, &answer);
             }
             Output::Task(id, task) => {
-                let result = TaskResult { output: task_output(&task), change: RowCounts::default() };
+                let result =
+                    TaskResult { output: task_output(&task), change: RowCounts::default(), last_decision: 0 };
                 relay.on_task_result(at, id, Some(result));
             }
             Output::Check(id) => relay.on_slot_check(at, id, CheckOutcome::Sound),
@@ -86,7 +87,13 @@ fn task_output(task: &Task) -> TaskOutput {
     match task {
         Task::Open { .. } => {
             let page = PositionPage { positions: Vec::new(), complete: true };
-            TaskOutput::Opened { parked: Vec::new(), undelivered: 0, released: false, page }
+            TaskOutput::Opened {
+                parked: Vec::new(),
+                discarded: Vec::new(),
+                undelivered: 0,
+                released: false,
+                page,
+            }
         }
         Task::Prune { .. } => TaskOutput::Pruned { rows: 0, requests: 0, next: None },
         Task::Survey(_) => TaskOutput::Surveyed(Box::default()),

@@ -12,7 +12,7 @@ mod timestamp;
 
 pub(crate) use column_type::ColumnType;
 pub use columns::{Columns, Role, Source};
-pub use command::{Command, OperatorAction, Request};
+pub use command::{Command, Decision, OperatorAction, Request};
 pub(crate) use command::{OperatorRequest, Replay, StoredRequest};
 pub use epoch::EpochUnit;
 pub use extra::{Extra, ExtraError, ExtraPlace};

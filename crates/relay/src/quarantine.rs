@@ -2,8 +2,10 @@
 //! table.
 //!
 //! The state machine does not access the table itself. It issues a [`Task`], and the caller runs it and returns the
-//! result. `failed` handles the events that cannot be delivered, and `waiting` the spilled and scheduled ones.
+//! result. `failed` handles the events that cannot be delivered, `waiting` the spilled and scheduled ones, and
+//! `decisions` the changes that operators make to the table.
 
+mod decisions;
 mod failed;
 mod row;
 #[doc(hidden)]
@@ -21,11 +23,12 @@ use crate::context::Context;
 use crate::outbox::Command;
 use crate::publish::{AckTarget, RetriedRow, Scheduler};
 
+use decisions::Decisions;
 use failed::auto_retry::AutoRetry;
 use failed::index::QuarantineIndex;
 use failed::recount::Recount;
 use failed::retry::RetryBatch;
-use task::Task;
+use task::{Task, Unit};
 use task_queue::{Item, Preconditions, TaskQueue};
 use waiting::{WaitingRows, WaitingStats};
 
@@ -48,6 +51,12 @@ pub(crate) struct Quarantine {
     auto_retry: AutoRetry,
     recount: Recount,
     waiting: WaitingRows,
+    decisions: Decisions,
+}
+
+/// The space that a request from the stream takes in the buffer.
+fn buffer_bytes(request: &Request) -> usize {
+    size_of::<Item>() + size_of_val(&*request.aggregates) + size_of_val(&*request.positions)
 }
 
 /// The quarantine's part of a status snapshot.
@@ -71,12 +80,13 @@ impl Quarantine {
         self.tasks.reset();
         self.auto_retry = AutoRetry::default();
         self.waiting.reset();
+        self.decisions = Decisions::default();
     }
 
     /// Queues an operator's request. `ack` completes when the request has been executed.
     pub(crate) fn submit(&mut self, cx: &mut Context, command: Command, ack: PendingAck) {
         let Command { verb, request, .. } = command;
-        let bytes = size_of::<Item>() + size_of_val(&*request.aggregates) + size_of_val(&*request.positions);
+        let bytes = buffer_bytes(&request);
         cx.buffer.add(bytes);
         self.tasks.push(Item::Request(verb, request, Some((ack, bytes))));
     }
@@ -99,7 +109,7 @@ impl Quarantine {
         self.retries.add_delivered(rows);
     }
 
-    /// Takes aggregates out of the scheduler: those whose retry an operator cancels, those that are spilled, and
+    /// Takes aggregates out of the scheduler: those that an operator has stopped, those that are spilled, and
     /// rows that the broker rejects.
     pub(crate) fn withdraw(
         &mut self,
@@ -108,6 +118,8 @@ impl Quarantine {
         now: Duration,
         may_spill: bool,
     ) {
+        self.collect_cancelled(cx, scheduler, now);
+        self.withdraw_decided_rows(scheduler);
         self.collect_cancelled(cx, scheduler, now);
         self.cancel_retries(scheduler);
         self.collect_cancelled(cx, scheduler, now);
@@ -120,9 +132,28 @@ impl Quarantine {
         while let Some((key, events)) = scheduler.next_cancelled() {
             match (key, &events[0].target) {
                 (Some(key), _) => self.waiting.spill(&key, events),
-                (None, AckTarget::WaitingRow(_)) => self.waiting.evict(cx, now, &events),
+                (None, AckTarget::WaitingRow(_)) => {
+                    self.waiting.evict(cx, now, &events);
+                    self.look_for_released_rows();
+                }
                 (None, _) => self.retries.evict(cx, now, &events),
             }
+        }
+    }
+
+    /// Pages skip a scheduled row while it is loaded, although an operator may have released it. Call this when such a row
+    /// has left memory undelivered, and when the number of quarantined rows has been corrected.
+    fn look_for_released_rows(&mut self) {
+        if self.index.undelivered > 0 {
+            self.retries.mark_more();
+        }
+    }
+
+    /// Lets the new events of an aggregate without undelivered rows be published again. It stays parked while one of its
+    /// events waits to be stored or a discarded one may be at the broker, so that later events cannot overtake those.
+    fn unpark(&mut self, key: AggregateHash) {
+        if !self.tasks.is_storing(key) && !self.retries.is_loaded(Unit::Aggregate(key)) {
+            self.index.unpark(key);
         }
     }
 
@@ -144,12 +175,16 @@ impl Quarantine {
         if preconditions.can_publish && has_rows_to_retry && self.auto_retry.start(now) {
             self.tasks.push(Item::AutoRetry);
         }
-        self.retries.resume_due_rows(|row| self.waiting.is_sending(row));
-        let waiting = || {
-            let task = self.waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
-            task.or_else(|| self.recount.next_task(now, self.index.undelivered).filter(|_| !draining))
+        self.queue_refreshes();
+        let (undelivered, decisions) = (self.index.undelivered, &self.decisions);
+        self.waiting.watch_decisions(undelivered > 0, decisions.unread_after());
+        let other = |waiting: &mut WaitingRows| {
+            let task = waiting.next_task(cx, now, preconditions.is_reading, preconditions.can_publish);
+            task.or_else(|| {
+                self.recount.next_task(now, undelivered, decisions.settled()?).filter(|_| !draining)
+            })
         };
-        self.tasks.poll(now, &self.index, &mut self.retries, preconditions, waiting)
+        self.tasks.poll(now, &self.index, (&mut self.retries, &mut self.waiting), preconditions, other)
     }
 
     /// Whether enough of the index is loaded to call [`Self::intercept`].
@@ -158,7 +193,10 @@ impl Quarantine {
     }
 
     pub(crate) fn has_pending_writes(&self) -> bool {
-        self.tasks.has_pending() || self.retries.has_delivered() || self.waiting.has_pending_writes()
+        self.tasks.has_pending()
+            || self.decisions.has_pending()
+            || self.retries.has_delivered()
+            || self.waiting.has_pending_writes()
     }
 
     /// The next deadline after `polled_at`. An earlier one is waiting for the running task or for the broker.

@@ -6,6 +6,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::events::{EventFilter, canonical_uuid};
+use crate::operator::requests::decision::Withdrawal;
 use crate::operator::stored_events::IS_ERASED;
 use crate::preflight::coverage::table_array;
 use crate::preflight::source_kind::Source;
@@ -32,6 +33,8 @@ impl Admin {
         if let Some(archive) = target.archive() {
             tables.extend(self.outbox(archive, columns).await?);
         }
+        tables.iter().try_for_each(|table| filter.check(table))?;
+        tables.iter().try_for_each(|table| filter.check_ids(table))?;
         let mut counts = Vec::new();
         for table in &tables {
             let rows = format!("from {} o where {}", table.from(), filter.condition(table, columns));
@@ -57,15 +60,15 @@ impl Admin {
         Ok(counts)
     }
 
-    /// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, and how many of
-    /// them were undelivered. An id that is not a UUID names another event for a relay that reads other tables.
+    /// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, how many of
+    /// them were undelivered, and the decision. An id that is not a UUID names another event for a relay that reads other tables.
     #[doc(hidden)]
     pub async fn erase_stored(
         &self,
         target: &RelayTarget,
         filter: &EventFilter,
         dry_run: bool,
-    ) -> Result<(u64, u64), Error> {
+    ) -> Result<(u64, u64, Withdrawal), Error> {
         let local_ids = text_array(filter.ids.iter().filter(|id| canonical_uuid(id).is_none()));
         let rows = format!(
             "from postrider.quarantine q where not {IS_ERASED} and {}
@@ -82,7 +85,8 @@ impl Admin {
         } else {
             "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))"
         };
-        let count = self.count(&format!("select {result} {rows}")).await.map_err(|error| {
+        let statement = format!("select {result} as rows, now() as at {rows}");
+        let result = self.retry_while_locked(WHAT, &statement, &[]).await.map_err(|error| {
             error.if_denied(|problem| {
                 let role = quoted(&self.0.server.user);
                 problem.why = format!("role {role} may not erase quarantined events");
@@ -90,7 +94,8 @@ impl Admin {
                     vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
             })
         })?;
-        Ok((count, undelivered))
+        let count = result[0].get::<_, i64>("rows").cast_unsigned();
+        Ok((count, undelivered, Withdrawal { at: result[0].get("at") }))
     }
 
     /// Returns each relay's name, and a position after all events that have been committed for it.

@@ -55,6 +55,19 @@ pub(crate) fn canonical_uuid(text: &str) -> Option<String> {
     is_uuid.then(|| [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-"))
 }
 
+/// The ids as they were given, and those that are UUIDs also as PostgreSQL prints them.
+pub(super) fn id_spellings(ids: &[String]) -> Vec<String> {
+    ids.iter().cloned().chain(ids.iter().filter_map(|id| canonical_uuid(id))).collect()
+}
+
+/// Each name under which the events of these aggregates can be stored.
+pub(super) fn aggregate_spellings(keys: &[AggregateKey]) -> impl Iterator<Item = AggregateKey> {
+    keys.iter().flat_map(AggregateKey::readings).flat_map(|key| {
+        let (kind, id) = key.parts();
+        canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
+    })
+}
+
 /// An SQL condition that holds if a part of the event is one of `values`. A UUID or integer column is compared as
 /// such, so that its index applies.
 fn is_one_of(outbox: &Outbox, columns: &Columns, role: Role, values: &[&str]) -> String {
@@ -69,6 +82,15 @@ fn is_one_of(outbox: &Outbox, columns: &Columns, role: Role, values: &[&str]) ->
         _ => (format!("{part}::text"), values.map(|value| literal(value)).collect()),
     };
     if list.is_empty() { "false".to_owned() } else { format!("{part} in ({})", comma_list(list)) }
+}
+
+/// Fails if a part of the event has neither a column nor a default, so that no condition on it could match.
+fn require_part(outbox: &Outbox, role: Role, why: &str) -> Result<(), FatalProblem> {
+    if outbox.part_value(role) != "null" {
+        return Ok(());
+    }
+    let what = format!("the table {} has no column for outbox.{}", outbox.name, role.as_str());
+    Err(FatalProblem::new(Reason::MissingColumn, what, why))
 }
 
 impl EventFilter {
@@ -95,8 +117,22 @@ impl EventFilter {
         if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
     }
 
-    /// Checks that the table has a time if this filter needs one.
+    /// Checks that the table has ids if this filter names any. Generated ids exist only in messages and stored events.
+    pub(crate) fn check_ids(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
+        let why = "--id cannot find a row whose id is generated; select the events with --aggregate";
+        if self.ids.is_empty() { Ok(()) } else { require_part(outbox, Role::Id, why) }
+    }
+
+    /// Checks that the table has the aggregate, the type and the time if this filter needs them.
     pub(crate) fn check(&self, outbox: &Outbox) -> Result<(), FatalProblem> {
+        if !self.aggregates.is_empty() {
+            for role in [Role::AggregateType, Role::AggregateId] {
+                require_part(outbox, role, "--aggregate needs that column; correct the setting")?;
+            }
+        }
+        if !self.types.is_empty() {
+            require_part(outbox, Role::EventType, "--type needs that column; correct the setting")?;
+        }
         if (self.since.is_some() || self.until.is_some()) && outbox.time().is_none() {
             let what = format!("the table {} has no column for outbox.occurred_at", outbox.name);
             let why =

@@ -8,6 +8,7 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
+use crate::operator::events::{aggregate_spellings, id_spellings};
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
@@ -64,10 +65,10 @@ impl Condition {
     pub(crate) fn of(slot: &str, filter: &Filter) -> Self {
         let mut condition = Self::of_slot(slot);
         if !filter.ids.is_empty() {
-            condition.and("q.message_id = any({})", filter.ids.clone(), Type::TEXT_ARRAY);
+            condition.and("q.message_id = any({})", id_spellings(&filter.ids), Type::TEXT_ARRAY);
         }
         if !filter.aggregates.is_empty() {
-            let keys = filter.aggregates.iter().flat_map(AggregateKey::readings);
+            let keys = aggregate_spellings(&filter.aggregates);
             let keys = keys.map(|key| AggregateHash::of(&key).0.to_vec());
             condition.and("q.aggregate_key = any({})", keys.collect::<Vec<_>>(), Type::BYTEA_ARRAY);
         }

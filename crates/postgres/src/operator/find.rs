@@ -139,6 +139,9 @@ impl Admin {
             .map(judge)
             .collect();
         let mut stored = self.stored_events(slot, &filter.stored_condition(), limit).await?;
+        if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
+            outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
+        }
         let ids = text_array(rows.iter().filter_map(|found| found.row.id.as_ref()));
         let related =
             format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");

@@ -1,13 +1,16 @@
-//! Submits `quarantine retry`, `discard` and `park` requests to the relay, and tracks their results.
+//! Makes the decisions of `quarantine retry`, `discard` and `park`, and tracks their results.
 //!
-//! One statement selects the rows and inserts the request, so concurrent changes to the quarantine cannot
-//! alter the selection. A large request is split over several rows of `postrider.command` in the same
-//! transaction.
+//! One statement selects the rows and passes them to `postrider.decide` in `sql/schema.sql`, which changes them and
+//! notifies the relay. Without that function, the statement submits a request for the relay to execute. A large request is
+//! split over several rows of `postrider.command` in the same transaction.
+
+pub(super) mod decision;
 
 use postrider_relay::{Lsn, OperatorAction};
 use serde::Deserialize;
 use tokio_postgres::types::{PgLsn, Type};
 
+use self::decision::Withdrawal;
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
@@ -40,6 +43,25 @@ pub struct SubmittedRequest {
     chosen_lsn: PgLsn,
     /// A WAL position after the request's commit.
     written_lsn: Lsn,
+    /// Set if the rows were changed when the request committed.
+    applied: Option<Withdrawal>,
+}
+
+impl SubmittedRequest {
+    /// Fails if a request would depend on the relay to execute it, and no relay would receive it.
+    #[doc(hidden)]
+    pub async fn check_possible(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+        if decision::is_applied_at_commit(admin, target.slot()).await? {
+            return Ok(());
+        }
+        admin.check_relay_reads_requests(target).await
+    }
+
+    /// Whether the rows were changed when the request committed.
+    #[doc(hidden)]
+    pub fn is_applied(&self) -> bool {
+        self.applied.is_some()
+    }
 }
 
 /// The relay's progress on a request.
@@ -47,9 +69,9 @@ pub struct SubmittedRequest {
 pub struct RequestProgress {
     /// Events that a retry is sending. Other actions count released events as `untouched`.
     pub released: u64,
-    /// Events that the request has not changed yet.
+    /// Events that the request has not changed yet, or that the relay may still be sending although it has stopped them.
     pub untouched: u64,
-    /// Whether the slot has passed the request, so that untouched events will stay unchanged.
+    /// Whether the relay has nothing left to do for the request but to send events, so that untouched events will stay unchanged.
     pub passed: bool,
 }
 
@@ -75,8 +97,28 @@ pub struct EventResult {
     pub ours: bool,
 }
 
-/// Entries in one row of `postrider.command`.
-const ENTRIES_MAX: u32 = 1000;
+/// The CTE `asked`, which applies the action in `source` to the rows of `keys` and `chosen`.
+const DECIDE: &str = "
+asked as (
+  select d.requests, d.changed is not null as is_applied
+  from (select array_agg(c.commit_lsn) as lsns, array_agg(c.index) as indexes from chosen c where not c.whole) p, source s,
+    postrider.decide($1, s.action, array(select k.key from keys k), p.lsns, p.indexes, s.end_lsn) d)";
+
+/// Replaces [`DECIDE`] for a schema or a role without that function. It only submits the request.
+const SUBMIT: &str = "
+entries as (
+  select 'aggregates' as list, encode(k.key, 'hex') as entry from keys k
+  union all
+  select 'positions', c.commit_lsn::text || '/' || c.index from chosen c where not c.whole),
+parts as (select e.list, e.entry, (row_number() over (order by e.list, e.entry) - 1) / 1000 as part from entries e),
+inserted as (
+  insert into postrider.command (verb, argument)
+  select (select s.action from source s), jsonb_build_object('slot', $1, 'before', (select s.end_lsn::text from source s),
+    'aggregates', coalesce(jsonb_agg(p.entry) filter (where p.list = 'aggregates'), '[]'),
+    'positions', coalesce(jsonb_agg(p.entry) filter (where p.list = 'positions'), '[]'))
+  from parts p group by p.part order by p.part
+  returning id),
+asked as (select coalesce(array_agg(id order by id), '{}') as requests, false as is_applied from inserted)";
 
 /// CTEs for the aggregates and positions that a request names. $1 is the slot, $2 the request's ids, and $3
 /// its `chosen_lsn`.
@@ -158,8 +200,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Submits a request to apply an action to the matching rows. A retry also sends the scheduled events that the
-    /// filter names by id or position.
+    /// Applies an action to the matching rows, or asks a relay before release 0.4 to do so. A retry also sends the
+    /// scheduled events that the filter names by id or position.
     pub async fn submit(
         &self,
         slot: &str,
@@ -196,53 +238,42 @@ impl Admin {
         };
         let action = condition.add(verb.as_str(), Type::TEXT);
         let whole = condition.add(whole, Type::BOOL);
+        let asked = if decision::may_decide(self).await? { DECIDE } else { SUBMIT };
         let statement = format!(
             "
-with source as materialized (select {} as end_lsn),
+with source as materialized (select {} as end_lsn, {action} as action),
 chosen as materialized (
   select q.commit_lsn, q.index, {whole} and q.scope = 'key' and q.aggregate_key is not null as whole,
     q.aggregate_key as key
   from postrider.quarantine q where {}),
-keys as materialized (select distinct c.key from chosen c where c.whole),
-entries as (
-  select 'aggregates' as list, encode(k.key, 'hex') as entry from keys k
-  union all
-  select 'positions', c.commit_lsn::text || '/' || c.index from chosen c where not c.whole),
-parts as (
-  select e.list, e.entry, (row_number() over (order by e.list, e.entry) - 1) / {ENTRIES_MAX} as part
-  from entries e),
-asked as (
-  insert into postrider.command (verb, argument)
-  select {action}, jsonb_build_object('slot', $1, 'before', (select s.end_lsn::text from source s),
-    'aggregates', coalesce(jsonb_agg(p.entry) filter (where p.list = 'aggregates'), '[]'),
-    'positions', coalesce(jsonb_agg(p.entry) filter (where p.list = 'positions'), '[]'))
-  from parts p group by p.part order by p.part
-  returning id)
-select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
-  (select count(*) from chosen), (select count(*) from keys),
+keys as materialized (select distinct c.key from chosen c where c.whole),{asked}
+select a.requests, a.is_applied, now() as at,
+  (select count(*) from chosen) as events, (select count(*) from keys) as aggregates,
   (select coalesce(sum(q.parked), 0)::bigint from keys k cross join lateral (
      select count(*) as parked from postrider.quarantine q
      where q.slot = $1 and q.aggregate_key = k.key and q.state in {states} and q.scope = 'key') q)
-    - (select count(*) from chosen c where c.whole),
-  (select s.end_lsn from source s)",
+    - (select count(*) from chosen c where c.whole) as followers,
+  (select s.end_lsn from source s)
+from asked a",
             source.end_sql(slot),
             condition.text()
         );
         let rows = self.query_quarantine("submit the request", &statement, &condition).await?;
         let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
-        let number = |column| row.get::<_, i64>(column).cast_unsigned();
+        let number = |column: &str| row.get::<_, i64>(column).cast_unsigned();
         // This needs a second statement, because the position must be after the commit.
         let written_lsn = self.end_of(source, slot).await?;
         Ok(SubmittedRequest {
-            commands: row.get(0),
-            events: number(1),
-            aggregates: number(2),
-            followers: number(3),
+            commands: row.get("requests"),
+            events: number("events"),
+            aggregates: number("aggregates"),
+            followers: number("followers"),
             verb,
             slot: slot.to_owned(),
             source,
-            chosen_lsn: row.get(4),
+            chosen_lsn: row.get("end_lsn"),
             written_lsn,
+            applied: row.get::<_, bool>("is_applied").then(|| Withdrawal { at: row.get("at") }),
         })
     }
 
@@ -268,10 +299,16 @@ select (select coalesce(array_agg(a.id order by a.id), '{{}}') from asked a),
         let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;
         let confirmed: Option<&str> = row.get(2);
         let confirmed: Option<Lsn> = confirmed.and_then(|lsn| lsn.parse().ok());
+        let number = |column| row.get::<_, i64>(column).cast_unsigned();
+        let passed = confirmed.is_some_and(|lsn| lsn >= request.written_lsn);
+        let Some(withdrawal) = request.applied else {
+            return Ok(RequestProgress { released: number(0), untouched: number(1), passed });
+        };
+        let passed = passed || !withdrawal.is_unsettled(self).await?;
         Ok(RequestProgress {
-            released: row.get::<_, i64>(0).cast_unsigned(),
-            untouched: row.get::<_, i64>(1).cast_unsigned(),
-            passed: confirmed.is_some_and(|lsn| lsn >= request.written_lsn),
+            released: number(0),
+            untouched: if passed { 0 } else { request.events },
+            passed,
         })
     }
 

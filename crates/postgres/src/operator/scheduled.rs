@@ -1,13 +1,12 @@
 //! Queries behind `postrider scheduled`. Scheduled events are rows of `postrider.quarantine`.
 
-use std::time::SystemTime;
-
 use postrider_relay::{OperatorAction, Position};
 use tokio_postgres::types::Type;
 
 use super::filter::{Condition, Filter, pending};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use super::requests::SubmittedRequest;
+use super::requests::decision::Withdrawal;
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
@@ -61,7 +60,7 @@ impl Admin {
         found.iter().map(|row| Ok((document(row, 0)?, row.get(1)))).collect()
     }
 
-    /// Asks the relay to send the matching events at once.
+    /// Releases the matching events, so that the relay sends them at once.
     #[doc(hidden)]
     pub async fn send_scheduled(&self, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
         self.submit_rows(slot, OperatorAction::Retry, filter, &pending()).await
@@ -78,6 +77,7 @@ pub struct Cancellation {
     pub cancelled: u64,
     /// The cancelled events that were already due, so that a running relay may have read them.
     pub due: Vec<Position>,
+    pub withdrawal: Withdrawal,
 }
 
 impl Cancellation {
@@ -102,15 +102,17 @@ impl Cancellation {
         }
         // This needs a second statement, because the time must be after the commit.
         let mut condition = Condition::of_slot(slot);
-        let changed_at = condition.add(rows[0].get::<_, SystemTime>(2), Type::TIMESTAMPTZ);
+        let withdrawal = Withdrawal { at: rows[0].get(2) };
+        let changed_at = condition.add(withdrawal.at, Type::TIMESTAMPTZ);
         let statement = format!(
             "select q.commit_lsn, q.index from postrider.quarantine q
-             where {} and q.state = {Cancelled} and q.changed_at = {changed_at} and q.due_at <= now()",
+             where {} and q.due_at <= now() and (q.state = {Cancelled} and q.changed_at = {changed_at}
+               or q.command_id in (select id from postrider.command where requested_at = {changed_at}))",
             condition.text()
         );
         let due = admin.query_quarantine("cancel the events", &statement, &condition).await?;
         let due = due.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)?;
-        Ok(Self { events, cancelled, due })
+        Ok(Self { events, cancelled, due, withdrawal })
     }
 }
 

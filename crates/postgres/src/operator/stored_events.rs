@@ -5,7 +5,7 @@ use postrider_relay::{AggregateKey, Position};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::events::{EventFilter, canonical_uuid, unix_us};
+use super::events::{EventFilter, aggregate_spellings, id_spellings, unix_us};
 use super::filter::{Condition, Filter};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
 use crate::connect::admin::Admin;
@@ -23,6 +23,10 @@ const IS_REPLAY: &str = "(q.replay_id is not null or q.headers::text like '%\"po
 /// The SQL condition that the row `q` was erased. Release 0.2.0 recorded that only in `detail`.
 pub(super) const IS_ERASED: &str = "(q.cause is not distinct from 'erased' or q.detail = 'erased' and q.body is null and q.aggregate_id is null)";
 
+/// The SQL condition that the application has cancelled the event of the row `q`, but only after its due time.
+const IS_CANCELLED_LATE: &str = "(
+  select bool_and(c.at >= q.due_at) from postrider.cancellation c where c.outbox_id = q.outbox_id and not c.reused) is true";
+
 /// A row of the quarantine table.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
@@ -33,6 +37,8 @@ pub struct StoredEvent {
     pub aggregate: Option<AggregateHash>,
     pub is_replay: bool,
     pub is_erased: bool,
+    /// The application's cancellation came after the due time, so the event may have been sent before it was stored again.
+    pub is_cancelled_late: bool,
     pub has_more_messages: bool,
     /// The column `cause`.
     pub cause: Option<String>,
@@ -45,8 +51,7 @@ impl EventFilter {
     pub(crate) fn stored_condition(&self) -> String {
         let mut terms = vec!["true".to_owned()];
         if !self.ids.is_empty() {
-            let uuids = self.ids.iter().filter_map(|id| canonical_uuid(id));
-            let ids = text_array(self.ids.iter().cloned().chain(uuids));
+            let ids = text_array(id_spellings(&self.ids));
             terms.push(format!("(q.message_id = any ({ids}) or q.outbox_id = any ({ids}))"));
         }
         if !self.aggregates.is_empty() {
@@ -61,11 +66,7 @@ impl EventFilter {
                     literal(id)
                 )
             };
-            let with_uuid = |key: AggregateKey| {
-                let (kind, id) = key.parts();
-                canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
-            };
-            let keys = self.aggregates.iter().flat_map(AggregateKey::readings).flat_map(with_uuid);
+            let keys = aggregate_spellings(&self.aggregates);
             terms.push(format!("({})", keys.map(one).collect::<Vec<_>>().join(" or ")));
         }
         if !self.types.is_empty() {
@@ -129,7 +130,7 @@ impl Admin {
     async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
         let statement = format!(
             "select {}, q.state = {Scheduled} and {EVENT_OR_REPLAY_CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
-               {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}
+               {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}, {IS_CANCELLED_LATE} as is_cancelled_late
              from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
             event_json(Some(1024)),
             unix_us("q.committed_at"),
@@ -150,6 +151,7 @@ impl Admin {
                     .map(AggregateHash),
                 is_replay: row.get(4),
                 is_erased: row.get(9),
+                is_cancelled_late: row.get("is_cancelled_late"),
                 has_more_messages: row.get(5),
                 cause: row.get(6),
                 committed_us: row.get(7),

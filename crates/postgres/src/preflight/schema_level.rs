@@ -20,6 +20,8 @@ impl SchemaLevel {
     pub(crate) const SCHEDULING: Self = Self(7);
     /// Release 0.3.0 adds timers, `postrider.cancel_stored` and the column `resume`.
     pub(crate) const TIMERS: Self = Self(8);
+    /// Release 0.4.0 adds `postrider.decide`, and the columns `last_decision` and `decisions_seen`.
+    pub(crate) const DECISIONS: Self = Self(9);
 
     /// An SQL expression for the level. It reads only the catalog, so it needs no privilege.
     pub(crate) const SQL: &str = "greatest(0,

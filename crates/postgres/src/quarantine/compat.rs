@@ -1,6 +1,8 @@
-//! Runs a deprecated [`Job`] as a task.
+//! Runs a deprecated [`Job`] as a task, and executes the requests of earlier releases.
 
 #![expect(deprecated, reason = "this module implements the deprecated interface")]
+
+mod request;
 
 use postrider_relay::OperatorAction;
 use postrider_relay::quarantine::task::{Arrival, RowToStore, Task, TaskOutput, TaskResult};
@@ -12,9 +14,11 @@ impl Quarantine {
     /// Runs one job and commits it, like [`Self::perform_task`].
     #[deprecated(note = "use `perform_task`")]
     pub async fn perform(&mut self, job: &Job) -> Result<JobResult, Error> {
-        let TaskResult { output, change } = self.perform_task(&task_for(job.clone())).await?;
+        // Jobs cannot follow decisions, so commands must treat this relay as one of an earlier release.
+        self.follows_decisions = false;
+        let TaskResult { output, change, .. } = self.perform_task(&task_for(job.clone())).await?;
         Ok(match (output, job) {
-            (TaskOutput::Opened { parked, undelivered, released, page }, _) => {
+            (TaskOutput::Opened { parked, undelivered, released, page, .. }, _) => {
                 JobResult::Opened { parked, undelivered, released, page }
             }
             (TaskOutput::Positions(page), _) => JobResult::Positions(page),

@@ -1,80 +1,86 @@
-//! Keeps the record of a discarded or cancelled event for as long as a recovery could read its outbox row.
+//! The relay's part in an operator's decision, whose rows `postrider.decide` in `sql/schema.sql` has already changed.
 
-use tokio_postgres::types::Type;
+use std::ops::Range;
 
-use super::{Parameter, Transaction};
+use postrider_relay::quarantine::AggregateHash;
+use postrider_relay::quarantine::task::{Refresh, RequestRow, RowCounts, RowToStore, TaskOutput};
+use postrider_relay::{Lsn, Position};
+use tokio_postgres::Row;
+use tokio_postgres::types::{PgLsn, Type};
+
+use super::{Parameter, Transaction, key, store, waiting};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::state::{IS_DECISION, WITHOUT_MESSAGE};
-
-/// Other tasks wait meanwhile, so a locked outbox or an id without an index must not take long.
-const LOOK_UP: &str =
-    "savepoint outbox; set local statement_timeout = '1s'; set local lock_timeout = '100ms'";
+use crate::sql::position::{self, position};
 
 impl Transaction<'_> {
-    /// Examines the decisions among the rows that meet the condition `expired`, except locked ones. Returns the physical
-    /// locations of those whose outbox row is gone, and removes the messages of the others. All of them are kept if the outbox
-    /// cannot be read.
-    pub(super) async fn obsolete_decisions(
-        &self,
-        expired: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Vec<String>, Error> {
-        let decisions = format!(
-            "select ctid::text as place, coalesce({}, message_id) as id from postrider.quarantine q
-             where {expired} and {IS_DECISION}",
-            self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
-        );
-        // The lock keeps the locations valid.
-        let lock = format!("{decisions} for update skip locked");
-        let all: Vec<String> = self.query(&lock, parameters, |row| Ok(row.try_get(0)?)).await?;
-        if all.is_empty() {
-            return Ok(all);
+    /// Lets commands change the rows while this session is active. Any task does this once the schema allows it, because
+    /// `init` can run at any time.
+    pub(super) async fn record_session(&self) -> Result<(), Error> {
+        if self.owner.must_record_session() && self.schema >= SchemaLevel::DECISIONS {
+            self.execute(include_str!("decisions/record_session.sql"), &[]).await?;
         }
-        self.batch(LOOK_UP).await?;
-        let needed = self.with_outbox_rows(&decisions, parameters).await;
-        self.batch("rollback to savepoint outbox").await?;
-        let (kept, obsolete): (Vec<String>, Vec<String>) = match needed {
-            Ok(needed) => all.into_iter().partition(|place| needed.contains(place)),
-            Err(error) => {
-                tracing::debug!("the records of discarded events are kept: failed to {error}");
-                (all, Vec::new())
-            }
+        Ok(())
+    }
+
+    /// Runs [`postrider_relay::quarantine::task::Task::Refresh`].
+    pub(super) async fn refresh(&self, refresh: &Refresh) -> Result<TaskOutput, Error> {
+        if self.schema >= SchemaLevel::DECISIONS {
+            let seen: [Parameter<'_>; 2] =
+                [(&refresh.seen, Type::INT8), (&refresh.unsettled, Type::INT8_ARRAY)];
+            self.execute(include_str!("decisions/record_seen.sql"), &seen).await?;
+        }
+        let request = &refresh.decision.command.request;
+        let heads = self.heads(&request.aggregates, &request.positions).await?;
+        Ok(TaskOutput::Refreshed(heads.iter().map(|head| (head.key, head.is_released())).collect()))
+    }
+
+    /// The next decisions after this id. The caller has checked that the relay may read requests.
+    pub(super) async fn decisions_after(&self, id: i64) -> Result<Vec<RequestRow>, Error> {
+        self.query(include_str!("decisions/unread.sql"), &[(&id, Type::INT8)], waiting::request_row).await
+    }
+
+    /// Whether a decision other than `id` is now the last one.
+    pub(super) async fn has_decision_since(&self, id: i64) -> Result<bool, Error> {
+        let statement = "select from postrider.relay where slot = $1 and last_decision <> $2";
+        Ok(self.schema >= SchemaLevel::DECISIONS && self.execute(statement, &[(&id, Type::INT8)]).await? > 0)
+    }
+
+    /// The aggregates that were discarded as a whole, each with the positions of the followers that the slot may send.
+    pub(super) async fn discarded_aggregates(&self) -> Result<Vec<(AggregateHash, Range<Position>)>, Error> {
+        if !self.may_have_decisions().await? {
+            return Ok(Vec::new());
+        }
+        let decode = |row: &Row| {
+            let end = Position { commit_lsn: Lsn(row.try_get::<_, PgLsn>("source_end")?.into()), index: 0 };
+            Ok((key(row, 0)?, position(row, 1)?..end))
         };
-        self.remove_messages(&kept).await?;
-        Ok(obsolete)
+        let confirmed = PgLsn::from(self.confirmed.0);
+        self.query(include_str!("decisions/discarded_aggregates.sql"), &[(&confirmed, Type::PG_LSN)], decode)
+            .await
     }
 
-    /// Returns the locations of those `decisions` whose id is in an outbox table.
-    async fn with_outbox_rows(
-        &self,
-        decisions: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Vec<String>, Error> {
-        let (admin, target) = (&self.owner.admin, &self.owner.target);
-        let mut needed = Vec::new();
-        for outbox in admin.outboxes(target, target.mapping()).await? {
-            let statement = format!(
-                "with d as materialized ({decisions}) select d.place from d where exists (select from {} o where {})",
-                outbox.from(),
-                outbox.has_id("d.id")
-            );
-            admin.create_helper_functions(self.what, &statement).await?;
-            needed.extend(self.query(&statement, parameters, |row| Ok(row.try_get::<_, String>(0)?)).await?);
-        }
-        Ok(needed)
-    }
-
-    /// Removes the messages from the rows at these physical locations.
-    async fn remove_messages(&self, places: &[String]) -> Result<(), Error> {
-        if places.is_empty() {
+    /// Discards those of the newly stored rows that precede a discard of their whole aggregate.
+    pub(super) async fn discard_followers(&self, rows: &[(AggregateHash, &RowToStore)]) -> Result<(), Error> {
+        if !self.may_have_decisions().await? {
             return Ok(());
         }
-        let further = if self.schema >= SchemaLevel::ROUTES { ", further = null" } else { "" };
-        let statement = format!(
-            "update postrider.quarantine set {WITHOUT_MESSAGE}{further}
-             where slot = $1 and ctid = any ($2::tid[]) and (body is not null or headers::text <> '{{}}' or outbox_row is not null)"
-        );
-        self.execute(&statement, &[(&places, Type::TEXT_ARRAY)]).await.map(drop)
+        let keys: Vec<_> = rows.iter().map(|(key, _)| key.0.as_slice()).collect();
+        let (lsns, indexes): (Vec<_>, Vec<_>) =
+            rows.iter().map(|(_, row)| position::of(row.position)).unzip();
+        let earliest = store::time(rows.iter().map(|(_, row)| row.committed_us).min().unwrap_or_default());
+        let parameters: [Parameter<'_>; 4] = [
+            (&keys, Type::BYTEA_ARRAY),
+            (&lsns, Type::PG_LSN_ARRAY),
+            (&indexes, Type::INT8_ARRAY),
+            (&earliest, Type::TIMESTAMPTZ),
+        ];
+        let discarded = self.execute(include_str!("decisions/discard_followers.sql"), &parameters).await?;
+        self.count(RowCounts { quarantined: -discarded.cast_signed(), ..RowCounts::default() });
+        Ok(())
+    }
+
+    async fn may_have_decisions(&self) -> Result<bool, Error> {
+        Ok(self.owner.follows_decisions && self.last_decision > 0 && self.may_read_requests().await?)
     }
 }

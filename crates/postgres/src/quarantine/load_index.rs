@@ -42,12 +42,13 @@ impl Transaction<'_> {
             Ok(ParkedAggregate { key: key(row, 0)?, first: position(row, 1)?, releasing: row.try_get(3)? })
         };
         let parked = self.query(&PARKED, &[], aggregate).await?;
+        let discarded = self.discarded_aggregates().await?;
         let counts = |row: &Row| Ok((u64::try_from(row.try_get::<_, i64>(0)?)?, row.try_get(1)?));
         let (undelivered, released) = self.query(&COUNTS, &[], counts).await?.pop().unwrap_or_default();
         // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
         // have the position just before the start of the slot.
         let page = self.positions_above(self.confirmed.0.saturating_sub(1), -1, positions).await?;
-        Ok(TaskOutput::Opened { parked, undelivered, released, page })
+        Ok(TaskOutput::Opened { parked, discarded, undelivered, released, page })
     }
 
     /// The next page of positions.

@@ -4,7 +4,9 @@
 //! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
 //! and requests older than `catalog_xmin` are therefore safe to delete. A polling relay never goes back
 //! behind its stored position, and has its own copy of each request. A recovery can read an event again for as long as its
-//! outbox row exists, so [`super::decisions`] keeps some rows longer.
+//! outbox row exists, so [`kept_rows`] keeps some rows longer.
+
+mod kept_rows;
 
 use std::time::Duration;
 

@@ -34,6 +34,8 @@ pub(crate) async fn rehearse(
 ) -> Result<(), Error> {
     let schema = SchemaLevel::read(admin).await?;
     let owner = Quarantine {
+        follows_decisions: false,
+        is_session_recorded: false,
         admin: admin.clone(),
         target: target.clone(),
         slot: SCRATCH_SLOT.to_owned(),
@@ -44,6 +46,7 @@ pub(crate) async fn rehearse(
     let perform = async |task: Task| {
         let what = name_and_limit(&task).0;
         let transaction = Transaction {
+            last_decision: 0,
             owner: &owner,
             client: &admin.0.client,
             server: &admin.0.server,

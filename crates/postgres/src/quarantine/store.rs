@@ -93,7 +93,7 @@ impl Transaction<'_> {
     /// Inserts the rows of undeliverable events.
     pub(super) async fn store_failed(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
         self.count(self.store(rows).await?);
-        Ok(TaskOutput::Quarantined { released: self.release_orphans(rows).await? })
+        Ok(TaskOutput::Quarantined { released: self.follow_heads(rows).await? })
     }
 
     /// Inserts the rows of spilled and scheduled events.

@@ -19,6 +19,7 @@ use crate::sql::text::{Sql, sql};
 
 pub(super) use cancel::CANCELLED;
 pub(crate) use cancel::EVENT_OR_REPLAY_CANCELLED;
+pub(super) use survey::request_row;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
 /// for an unavoidable sort would otherwise start the JIT compiler.

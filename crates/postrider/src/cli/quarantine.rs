@@ -120,7 +120,7 @@ pub(crate) struct Filter {
     /// Select by aggregate, such as order/42 (repeatable)
     #[arg(long, value_name = "TYPE/ID")]
     aggregate: Vec<AggregateKey>,
-    /// Select by quarantine reason, such as unrouted (repeatable)
+    /// Select by the reason for which an event is stored, such as unrouted or scheduled (repeatable)
     #[arg(long, value_name = "REASON", value_parser = reason)]
     reason: Vec<Reason>,
     /// Select events that have been stored for longer than this, such as 7d, 12h, 30m or 45s

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, EventFilter, RelayTarget};
+use postrider_postgres::{Admin, EventFilter};
 use serde::Serialize;
 
-use super::{connect, failure, unconfirmed};
+use super::{connect, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
 use crate::output::table::{count, escape};
@@ -29,6 +29,7 @@ struct ResultJson {
 }
 
 pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
+    selection::check_aggregates(config, &args.aggregate)?;
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
     let (admin, target) = (connect(config).await?, build::target(config)?);
@@ -37,10 +38,10 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     let mut rows: BTreeMap<_, _> =
         admin.erase_rows(&target, &config.outbox.columns(), &filter, !args.yes).await?.into_iter().collect();
     let wait = Duration::from_secs(args.wait);
-    let mut behind = if args.yes { wait_for_relays(&admin, wait, |_| true).await? } else { Vec::new() };
-    let (stored, discarded) = admin.erase_stored(&target, &filter, !args.yes).await?;
-    if args.yes && discarded > 0 && behind.is_empty() {
-        behind = wait_for_active_relays(&admin, &target, wait).await?;
+    let mut behind = if args.yes { wait_for_relays(&admin, wait).await? } else { Vec::new() };
+    let (stored, discarded, withdrawal) = admin.erase_stored(&target, &filter, !args.yes).await?;
+    if args.yes && behind.is_empty() {
+        behind = withdrawal.wait(&admin, &target, wait).await?;
     }
     rows.insert("postrider.quarantine".to_owned(), stored);
     let result = ResultJson { erased: args.yes, rows, discarded, behind };
@@ -71,29 +72,10 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     })
 }
 
-/// Waits until the running relays have read the requests to drop events from their memory. Returns those that have not.
-async fn wait_for_active_relays(
-    admin: &Admin,
-    target: &RelayTarget,
-    limit: Duration,
-) -> anyhow::Result<Vec<String>> {
-    let mut active = Vec::new();
-    for (slot, _) in admin.relay_ends().await? {
-        if admin.has_active_relay(&target.with_slot(&slot)?).await? {
-            active.push(slot);
-        }
-    }
-    wait_for_relays(admin, limit, |slot| active.iter().any(|active| active == slot)).await
-}
-
-/// Returns those of the wanted relays that have not passed the committed events and requests within `limit`.
-pub(super) async fn wait_for_relays(
-    admin: &Admin,
-    limit: Duration,
-    is_wanted: impl Fn(&str) -> bool,
-) -> anyhow::Result<Vec<String>> {
+/// Returns the relays that have not passed the committed events within `limit`.
+async fn wait_for_relays(admin: &Admin, limit: Duration) -> anyhow::Result<Vec<String>> {
     let (deadline, mut behind) = (Instant::now() + limit, Vec::new());
-    for (slot, end) in admin.relay_ends().await?.into_iter().filter(|(slot, _)| is_wanted(slot)) {
+    for (slot, end) in admin.relay_ends().await? {
         while !admin.has_passed(&slot, end).await? {
             if Instant::now() >= deadline {
                 behind.push(slot);

@@ -88,6 +88,7 @@ impl Event {
 
 pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     args.filter.require("find")?;
+    selection::check_aggregates(config, &args.filter.aggregate)?;
     let (target, admin) = (build::target(config)?, connect(config).await?);
     let filter = selection::resolve(&admin, &args.filter).await?;
     // One extra event shows whether the limit truncates the result.

@@ -10,10 +10,10 @@ mod show;
 use std::collections::VecDeque;
 use std::process::ExitCode;
 
-use postrider_postgres::{Admin, ParkedEvent};
+use postrider_postgres::{Admin, Filter, ParkedEvent, SubmittedRequest};
 use postrider_relay::{OperatorAction, Position};
 
-use super::connect;
+use super::{connect, selection};
 use crate::cli;
 use crate::config::{Config, build};
 use crate::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
@@ -25,26 +25,41 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
     let slot = &config.postgres.slot;
     let submit = async |action: OperatorAction, args: &cli::RequestArgs, remap: bool| {
         let filter = args.filter(action.as_str())?;
-        let admin = connect(config).await?;
-        admin.check_relay_reads_requests(&build::target(config)?).await?;
+        let admin = connect_for(config, &filter).await?;
+        SubmittedRequest::check_possible(&admin, &build::target(config)?).await?;
         if remap {
             remap::remap(&admin, config, &filter).await?;
         }
         request::report(&admin, action, &admin.submit(slot, action, &filter).await?, args).await
     };
     match command {
-        cli::Quarantine::List(args) => list(&connect(config).await?, slot, args).await,
+        cli::Quarantine::List(args) => list(&connect_for(config, &args.filter()).await?, slot, args).await,
         cli::Quarantine::Show { args, payload } => {
-            show::show(&connect(config).await?, slot, args, *payload).await
+            show::show(&connect_for(config, &args.filter()).await?, slot, args, *payload).await
         }
         cli::Quarantine::Retry { remap, args } => submit(OperatorAction::Retry, args, *remap).await,
         cli::Quarantine::Park(args) => submit(OperatorAction::Park, args, false).await,
         cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args, false).await,
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
-            request::preview_discard(&connect(config).await?, slot, &filter, args.output.json).await
+            request::preview_discard(&connect_for(config, &filter).await?, slot, &filter, args.output.json)
+                .await
         }
     }
+}
+
+/// Connects, and checks that `filter` can find the stored events that it names.
+async fn connect_for(config: &Config, filter: &Filter) -> anyhow::Result<Admin> {
+    let admin = connect(config).await?;
+    for key in &filter.aggregates {
+        if let Err(refusal) = selection::check_aggregates(config, std::slice::from_ref(key))
+            // The lists print the name under which an event is stored, and that name finds it.
+            && !admin.has_stored_events(&config.postgres.slot, key).await?
+        {
+            return Err(refusal.into());
+        }
+    }
+    Ok(admin)
 }
 
 /// The number of positions fetched per query.

@@ -66,6 +66,7 @@ struct ResultJson {
 /// Submits one request per event, waits for the relay, and prints the result.
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
     replay.filter.require("replay")?;
+    selection::check_aggregates(config, &replay.filter.aggregate)?;
     let target = build::target(config)?;
     let admin = connect(config).await?;
     let filter = selection::resolve(&admin, &replay.filter).await?;

@@ -2,11 +2,24 @@
 
 use postrider_postgres::{Admin, EventFilter, OutboxRow};
 use postrider_relay::internal::Item;
-use postrider_relay::{Change, Frame, Mapper, MappingSettings, Position};
+use postrider_relay::{AggregateKey, Change, Frame, Mapper, MappingSettings, Position};
 
 use crate::cli;
-use crate::config::ConfigError;
+use crate::config::{Config, ConfigError};
 use crate::output::notice;
+
+/// Refuses `--aggregate` if the configuration does not say which events belong to such an aggregate. With
+/// `outbox.ordered = false`, only the name `event/ID` is certain to mean one event and not something of the application.
+pub(super) fn check_aggregates(config: &Config, keys: &[AggregateKey]) -> Result<(), ConfigError> {
+    let unknown =
+        keys.iter().map(AggregateKey::parts).find(|(kind, _)| !config.outbox.ordered && *kind != "event");
+    unknown.map_or(Ok(()), |(kind, id)| {
+        Err(ConfigError(format!(
+            "select the events of {kind}/{id}: with outbox.ordered = false, Postrider does not know which events belong to \
+             an aggregate; look up their ids in the outbox table, and pass them with --id"
+        )))
+    })
+}
 
 /// Evaluates `--since` and `--until`, and prints how they were understood.
 pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::Result<EventFilter> {

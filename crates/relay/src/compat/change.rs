@@ -57,6 +57,7 @@ impl From<Item> for Change {
                 }
             }
             Item::Command(command) => Change::Command(command),
+            Item::Decision(decision) => Change::Command(decision.command),
             Item::ReplayControl => Change::Ignored(Ignored::Command),
             Item::BadCommand(why) => Change::BadCommand(why),
             Item::Ignored(ignored) => Change::Ignored(ignored),

@@ -53,7 +53,7 @@ impl Relay {
                         self.on_task_result(
                             now,
                             id,
-                            Some(TaskResult { output, change: RowCounts::default() }),
+                            Some(TaskResult { output, change: RowCounts::default(), last_decision: 0 }),
                         );
                         continue;
                     }

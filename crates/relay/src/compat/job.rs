@@ -172,7 +172,9 @@ pub(super) fn job_for(task: &Task) -> Result<Job, TaskOutput> {
         Task::PutBack(row, _) => Job::PutBack(row),
         Task::Prune { after, keep } => Job::Prune { after, keep },
         Task::Survey(_) => return Err(TaskOutput::Surveyed(Box::default())),
-        Task::Recount { expected } => {
+        // A relay that runs jobs is sent requests to execute, and reads earlier decisions when it opens the table.
+        Task::Refresh(_) => return Err(TaskOutput::Refreshed(Vec::new())),
+        Task::Recount { expected, .. } => {
             return Err(TaskOutput::Recounted { undelivered: expected, parked: None });
         }
         Task::Store(_) | Task::Read { .. } | Task::ReadDue { .. } | Task::Finish { .. } => {
@@ -186,7 +188,7 @@ impl From<JobResult> for TaskResult {
         let mut change = RowCounts::default();
         let output = match result {
             JobResult::Opened { parked, undelivered, released, page } => {
-                TaskOutput::Opened { parked, undelivered, released, page }
+                TaskOutput::Opened { parked, discarded: Vec::new(), undelivered, released, page }
             }
             JobResult::Positions(page) => TaskOutput::Positions(page),
             JobResult::Stored { new } => {
@@ -201,6 +203,6 @@ impl From<JobResult> for TaskResult {
             JobResult::PutBack => TaskOutput::Done,
             JobResult::Pruned { rows, requests, next } => TaskOutput::Pruned { rows, requests, next },
         };
-        Self { output, change }
+        Self { output, change, last_decision: 0 }
     }
 }

@@ -2,7 +2,9 @@
 //! ignore.
 
 use crate::mapping::{EventRow, Mapping, Settings};
-use crate::outbox::{Command, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations};
+use crate::outbox::{
+    Command, Decision, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations,
+};
 use crate::pgoutput::{DecodeError, Decoded, Position, decode};
 
 /// The meaning of one pgoutput message.
@@ -12,6 +14,8 @@ pub enum Item {
     Event(EventRow),
     /// An operator's request concerning quarantine rows.
     Command(Command),
+    /// An operator's change to quarantine rows that is already in the table.
+    Decision(Decision),
     /// An operator's request that starts or cancels replays.
     ReplayControl,
     /// An invalid request, with the error text.
@@ -58,6 +62,7 @@ impl Item {
             Item::Description | Item::ColumnsLost(_) | Item::OtherTable(_) => false,
             Item::Event(_)
             | Item::Command(_)
+            | Item::Decision(_)
             | Item::ReplayControl
             | Item::BadCommand(_)
             | Item::SkippedTable(_) => true,
@@ -176,6 +181,7 @@ impl Mapper {
                 }
                 Some(Relation::Command(layout)) => match layout.read(&new, position) {
                     Ok(OperatorRequest::Quarantine(command)) => Item::Command(command),
+                    Ok(OperatorRequest::Decision(decision)) => Item::Decision(decision),
                     Ok(OperatorRequest::Replay(replay)) => Item::Event(self.mapping.replay(replay, position)),
                     Ok(OperatorRequest::ReplayControl) => Item::ReplayControl,
                     Err(why) => Item::BadCommand(why),

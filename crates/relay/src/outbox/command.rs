@@ -1,7 +1,8 @@
 //! Parses operator requests. They are rows of `postrider.command` and arrive through the slot like events.
 //!
-//! A request applies only to quarantine rows that precede it in the WAL, so reading it again after a restart
-//! has no further effect.
+//! A [`Decision`] announces a change that its command has already made. A [`Command`] comes from a release or a schema
+//! before 0.4, and the relay executes it. It applies only to quarantine rows that precede it in the WAL, so reading it
+//! again after a restart has no further effect.
 
 use std::ops::RangeInclusive;
 
@@ -36,6 +37,15 @@ pub struct Request {
     pub positions: Vec<Position>,
 }
 
+/// A request whose rows `postrider.decide` has already changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decision {
+    /// What was done, and to which rows.
+    pub command: Command,
+    /// The number of changed rows.
+    pub rows: u64,
+}
+
 /// The argument of a replay request. It contains the whole outbox row, so the relay never queries the outbox.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Replay {
@@ -59,6 +69,7 @@ pub(crate) struct Replay {
 #[derive(Debug)]
 pub(crate) enum OperatorRequest {
     Quarantine(Command),
+    Decision(Decision),
     Replay(Replay),
     /// `start_replay` only supplies an id, and `cancel_replay` is read from the table as a [`StoredRequest`].
     ReplayControl,
@@ -69,6 +80,7 @@ pub(crate) enum OperatorRequest {
 pub(crate) enum StoredRequest {
     /// The request's position is a lower bound: just after the events that existed when its rows were chosen.
     Quarantine(OperatorAction, Request),
+    Decision(Decision),
     /// The ids of the replays to cancel.
     CancelReplays(RangeInclusive<i64>),
 }
@@ -87,8 +99,16 @@ impl StoredRequest {
                 .map(|Ids { from, to }| Self::CancelReplays(from..=to));
         }
         let argument: Argument = serde_json::from_str(argument).ok()?;
+        let verb = OperatorAction::named(verb)?;
+        if let Some(rows) = argument.applied {
+            let request = argument.request(Position::default(), id, by).ok()?;
+            return Some(Self::Decision(Decision {
+                command: Command { slot: argument.slot, verb, request },
+                rows,
+            }));
+        }
         let position = Position { commit_lsn: argument.before.as_deref()?.parse().ok()?, index: 0 };
-        Some(Self::Quarantine(OperatorAction::named(verb)?, argument.request(position, id, by).ok()?))
+        Some(Self::Quarantine(verb, argument.request(position, id, by).ok()?))
     }
 }
 
@@ -138,6 +158,9 @@ struct Argument {
     /// The end of the source when the rows were chosen. Earlier releases do not write it.
     #[serde(default)]
     before: Option<String>,
+    /// See [`Decision::rows`].
+    #[serde(default)]
+    applied: Option<u64>,
 }
 
 impl Argument {
@@ -198,7 +221,11 @@ impl CommandLayout {
             .map_err(|e| format!("the argument of request {id} cannot be read: {e}"))?;
         let request =
             argument.request(position, id, text(self.requested_by, "requested_by").unwrap_or_default())?;
-        Ok(OperatorRequest::Quarantine(Command { slot: argument.slot, verb, request }))
+        let command = Command { slot: argument.slot, verb, request };
+        Ok(match argument.applied {
+            Some(rows) => OperatorRequest::Decision(Decision { command, rows }),
+            None => OperatorRequest::Quarantine(command),
+        })
     }
 }
 
@@ -219,7 +246,9 @@ mod tests {
         let text = |text: &'static str| Value::Text(text.as_bytes());
         let row = [text("7"), Value::Text(verb.as_bytes()), Value::Text(argument.as_bytes()), text("ada")];
         match LAYOUT.read(&row, POSITION)? {
-            OperatorRequest::Quarantine(command) => Ok(command),
+            OperatorRequest::Quarantine(command) | OperatorRequest::Decision(Decision { command, .. }) => {
+                Ok(command)
+            }
             OperatorRequest::Replay(replay) => Err(format!("a replay for {}", replay.slot)),
             OperatorRequest::ReplayControl => Err("a request about replays".to_owned()),
         }

@@ -3,6 +3,7 @@
 //! Each [`Task`] is one transaction, and only one runs at a time. Tasks are idempotent, so a task whose commit was
 //! not observed is run again.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::row::{FailedRetry, NewRow, ParkedAggregate, PositionPage, RowToRetry, Scope};
@@ -11,6 +12,7 @@ use crate::outbox::{OperatorAction, Request};
 use crate::pgoutput::Position;
 
 pub use crate::context::ReplayProgress;
+pub use crate::outbox::Decision;
 
 /// Identifies one run of a task. Ids are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +28,10 @@ pub enum Task {
     Positions { after: Position, positions: usize },
     /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed.
     Store(Vec<RowToStore>),
-    /// Execute an operator's request on the rows that precede it and that it has not changed before. A row that it
-    /// parks or discards is not in flight.
+    /// Read the state of the aggregates that a decision has changed, and record that the relay has seen it.
+    Refresh(Refresh),
+    /// Execute the request of a release or a schema before 0.4, on the rows that precede it and that it has not changed
+    /// before. A row that it parks or discards is not in flight.
     Request { action: OperatorAction, request: Request, arrival: Arrival },
     /// Release rows that were parked because of their route, for one round of `quarantine.auto_retry`.
     AutoRetry,
@@ -42,7 +46,7 @@ pub enum Task {
         /// Stop once the bodies reach this size. The first row is always read.
         bytes: usize,
     },
-    /// Mark released rows `delivered`.
+    /// Mark confirmed rows `delivered`, even if an operator has stopped them since they were read.
     Delivered(Vec<Position>),
     /// Park a row whose retry failed. Under [`Scope::Key`], also park the other released rows of its aggregate.
     PutBack(FailedRetry, Option<RowCause>),
@@ -77,8 +81,21 @@ pub enum Task {
     },
     /// Read what does not arrive through the stream, and mark cancelled rows.
     Survey(Survey),
-    /// Count the rows that are parked or released.
-    Recount { expected: u64 },
+    /// Count the rows that are parked or released. `expected` is their number after the decision `last_decision`.
+    Recount { expected: u64, last_decision: i64 },
+}
+
+/// The argument of [`Task::Refresh`].
+#[derive(Clone, Debug)]
+pub struct Refresh {
+    /// The decision. The relay has none of the rows that it stopped in memory, and has recorded their confirms.
+    pub decision: Decision,
+    /// Whether the decision came through the stream, so that the relay has stored all earlier events.
+    pub is_streamed: bool,
+    /// The highest id of a decision whose rows the relay has stopped sending.
+    pub seen: i64,
+    /// Those ids up to `seen` whose decisions still wait for the broker.
+    pub unsettled: Vec<i64>,
 }
 
 /// How a request has reached the relay.
@@ -196,6 +213,8 @@ pub struct Survey {
     pub counts: bool,
     /// If set, read the requests that the slot has not passed, except those with these ids.
     pub requests_except: Option<Vec<i64>>,
+    /// If set, read the next decisions with a higher id.
+    pub decisions_after: Option<i64>,
     /// No waiting row has a lower position. `None` if there is no waiting row.
     pub oldest_from: Option<Position>,
     /// If set, mark the scheduled rows that the cancellations after this number refer to.
@@ -263,6 +282,8 @@ pub struct TaskResult {
     pub output: TaskOutput,
     /// How the task changed the numbers of rows, apart from what `output` states.
     pub change: RowCounts,
+    /// The id of the last decision that had been applied when the task began, or 0.
+    pub last_decision: i64,
 }
 
 /// What a [`Task`] returns.
@@ -272,6 +293,8 @@ pub enum TaskOutput {
     Opened {
         /// Every aggregate with a row of [`Scope::Key`] that is parked or released.
         parked: Vec<ParkedAggregate>,
+        /// The aggregates that were discarded as a whole, each with the positions of the followers that the slot may send.
+        discarded: Vec<(AggregateHash, Range<Position>)>,
         /// The number of rows that are parked or released.
         undelivered: u64,
         /// Whether any row is released.
@@ -281,9 +304,13 @@ pub enum TaskOutput {
     },
     /// For [`Task::Positions`].
     Positions(PositionPage),
-    /// For [`Task::Store`] of failed events. The rows of an aggregate are `released` at once if its first one is a
-    /// follower, which happens when the earlier rows were deleted with SQL.
+    /// For [`Task::Store`] of failed events. New rows take the state of their aggregate's first undelivered row, because a
+    /// decision may have changed it. They are released if no such row precedes a follower. `released` lists the
+    /// aggregates whose rows were released in either way.
     Quarantined { released: Vec<AggregateHash> },
+    /// For [`Task::Refresh`]: each aggregate that the decision names, directly or through a row, and whether its rows are
+    /// released. That is `None` if it has no undelivered row.
+    Refreshed(Vec<(AggregateHash, Option<bool>)>),
     /// For [`Task::Request`], [`Task::AutoRetry`] and [`Task::Delivered`].
     Changed {
         /// The number of rows whose state has changed.

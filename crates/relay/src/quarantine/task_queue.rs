@@ -12,7 +12,8 @@ use std::time::Duration;
 use super::failed::index::{PAGE_POSITIONS, QuarantineIndex};
 use super::failed::retry::RetryBatch;
 use super::row::{FailedRetry, NewRow, Scope};
-use super::task::{Arrival, RowCause, RowToStore, Task, TaskId};
+use super::task::{Arrival, Refresh, RowCause, RowToStore, Task, TaskId};
+use super::waiting::WaitingRows;
 use crate::ack::PendingAck;
 use crate::message::{AggregateHash, AggregateKey, Reason};
 use crate::outbox::{OperatorAction, Request};
@@ -43,6 +44,8 @@ pub(super) enum Item {
     Row(Box<EventToQuarantine>),
     /// An operator's request. One from the stream comes with the buffer bytes that it occupies.
     Request(OperatorAction, Request, Option<(PendingAck, usize)>),
+    /// A decision whose rows have left memory, with the same accounting as a request.
+    Refresh(Refresh, Option<(PendingAck, usize)>),
     /// A failed retry, with the loaded rows that are parked again.
     PutBack(FailedRetry, RowCause, Vec<RetriedRow>),
     /// A round of `quarantine.auto_retry`.
@@ -108,7 +111,9 @@ impl TaskQueue {
                 self.cancel_started = false;
                 self.items.push_front(item);
             }
-            Item::Row(_) | Item::AutoRetry | Item::Request(..) => self.items.push_back(item),
+            Item::Row(_) | Item::AutoRetry | Item::Request(..) | Item::Refresh(..) => {
+                self.items.push_back(item)
+            }
         }
     }
 
@@ -130,9 +135,9 @@ impl TaskQueue {
         &mut self,
         now: Duration,
         index: &QuarantineIndex,
-        retries: &mut RetryBatch,
+        loaders: (&mut RetryBatch, &mut WaitingRows),
         preconditions: Preconditions,
-        waiting: impl FnMut() -> Option<Task>,
+        other: impl FnMut(&mut WaitingRows) -> Option<Task>,
     ) -> Option<(TaskId, Arc<Task>)> {
         if let Some(running) = &mut self.running {
             self.retry_at.take_if(|retry_at| *retry_at <= now)?;
@@ -140,7 +145,7 @@ impl TaskQueue {
             running.id = TaskId(self.last_id);
             return Some((running.id, Arc::clone(&running.task)));
         }
-        let (task, on_finish) = self.next(now, index, retries, preconditions, waiting)?;
+        let (task, on_finish) = self.next(now, index, loaders, preconditions, other)?;
         self.last_id += 1;
         let (id, task) = (TaskId(self.last_id), Arc::new(task));
         self.running = Some(RunningTask { id, task: Arc::clone(&task), on_finish });
@@ -151,9 +156,9 @@ impl TaskQueue {
         &mut self,
         now: Duration,
         index: &QuarantineIndex,
-        retries: &mut RetryBatch,
+        (retries, waiting): (&mut RetryBatch, &mut WaitingRows),
         preconditions: Preconditions,
-        mut waiting: impl FnMut() -> Option<Task>,
+        mut other: impl FnMut(&mut WaitingRows) -> Option<Task>,
     ) -> Option<(Task, OnFinish)> {
         let read = |task| (task, OnFinish::Nothing);
         let Preconditions { is_reading, can_publish, cancel_finished, retention } = preconditions;
@@ -169,10 +174,12 @@ impl TaskQueue {
         for _ in 0..4 {
             self.round_robin = (self.round_robin + 1) % 4;
             let next = match self.round_robin {
-                0 if can_publish && !front_cancels => retries.next_page(now).map(read),
+                0 if can_publish && !front_cancels => {
+                    retries.next_page(now, waiting.loaded_independent_rows()).map(read)
+                }
                 0 => None,
                 1 => mark_delivered(retries.take_delivered()),
-                2 => waiting().map(read),
+                2 => other(waiting).map(read),
                 _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
                 _ => self.next_item(index, retries),
             };
@@ -197,6 +204,9 @@ impl TaskQueue {
             Item::Request(action, request, streamed) => {
                 let arrival = if streamed.is_some() { Arrival::Stream } else { Arrival::Early };
                 Some((Task::Request { action, request, arrival }, OnFinish::CompleteRequest(streamed)))
+            }
+            Item::Refresh(refresh, streamed) => {
+                Some((Task::Refresh(refresh), OnFinish::CompleteRequest(streamed)))
             }
             Item::AutoRetry => Some((Task::AutoRetry, OnFinish::Nothing)),
             Item::PutBack(row, cause, rows) => {
@@ -261,6 +271,11 @@ impl TaskQueue {
         }
     }
 
+    /// Whether a task is running or waits to be repeated.
+    pub(super) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
     /// Whether the last attempt has failed.
     pub(super) fn is_failing(&self) -> bool {
         self.failures > 0
@@ -287,7 +302,7 @@ impl TaskQueue {
 fn cancelling_request(item: &Item) -> Option<(OperatorAction, &Request)> {
     match item {
         Item::Request(action, request, _) if *action != OperatorAction::Retry => Some((*action, request)),
-        Item::Request(..) | Item::Row(_) | Item::AutoRetry | Item::PutBack(..) => None,
+        Item::Request(..) | Item::Refresh(..) | Item::Row(_) | Item::AutoRetry | Item::PutBack(..) => None,
     }
 }
 

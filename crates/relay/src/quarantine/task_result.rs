@@ -23,16 +23,21 @@ impl Quarantine {
         id: TaskId,
         result: Option<TaskResult>,
     ) {
-        let Some(TaskResult { output, change }) = result else {
+        let Some(TaskResult { output, change, last_decision }) = result else {
             self.waiting.on_task_failed();
             return self.tasks.failed(now, id, |failures| now + cx.backoff(failures).min(TASK_BACKOFF_MAX));
         };
         let Some((task, on_finish)) = self.tasks.finish(id) else { return };
         self.waiting.count(change);
+        if self.decisions.on_task_result(last_decision) {
+            // This task may already have read the rows of a retry, which must not fail because their route has given up.
+            scheduler.probe_routes_now(now);
+        }
         self.index.undelivered = self.index.undelivered.saturating_add_signed(change.quarantined);
         match (output, &*task, on_finish) {
-            (TaskOutput::Opened { parked, undelivered, released, page }, ..) => {
+            (TaskOutput::Opened { parked, discarded, undelivered, released, page }, ..) => {
                 self.index.load(&parked, undelivered, page);
+                self.decisions.start_after(last_decision, discarded);
                 if released {
                     self.retries.mark_more();
                 }
@@ -43,15 +48,12 @@ impl Quarantine {
                 self.on_quarantined(cx, now, rows);
             }
             (TaskOutput::Changed { rows, aggregates }, task, on_finish) => {
+                self.release(cx, on_finish);
                 self.on_changed(cx, scheduler, now, task, rows, aggregates);
-                match on_finish {
-                    OnFinish::UnloadRows(delivered) => self.retries.unload(delivered),
-                    OnFinish::CompleteRequest(Some((ack, bytes))) => {
-                        cx.buffer.remove(bytes);
-                        cx.acks.complete(ack);
-                    }
-                    _ => {}
-                }
+            }
+            (TaskOutput::Refreshed(aggregates), Task::Refresh(refresh), on_finish) => {
+                self.release(cx, on_finish);
+                self.on_refreshed(cx, scheduler, now, refresh, &aggregates);
             }
             (TaskOutput::Page { rows, more }, ..) => {
                 for events in self.retries.load(rows, more, cx.settings.mapping.message_bytes_max) {
@@ -84,7 +86,10 @@ impl Quarantine {
             (TaskOutput::Due { rows, last, wait }, ..) => {
                 self.waiting.on_due(cx, scheduler, now, (last, wait), rows);
             }
-            (TaskOutput::Done, Task::Finish { .. }, _) => {
+            (TaskOutput::Done, Task::Finish { failed, .. }, _) => {
+                if !failed.is_empty() {
+                    self.look_for_released_rows();
+                }
                 let (parked, followers) = self.waiting.on_finished(cx, now);
                 for (key, first) in parked {
                     self.index.park(key, first);
@@ -93,15 +98,32 @@ impl Quarantine {
                     self.store_follower(cx, row.aggregate.as_ref(), row.event);
                 }
             }
-            (TaskOutput::Surveyed(result), ..) => {
+            (TaskOutput::Surveyed(result), Task::Survey(survey), _) => {
                 if let Some(counts) = result.counts {
                     self.index.undelivered = counts.quarantined.try_into().unwrap_or_default();
+                    self.look_for_released_rows();
                 }
-                for (action, request) in self.waiting.on_surveyed(cx, scheduler, now, *result) {
+                let (requests, decisions) = self.waiting.on_surveyed(cx, scheduler, now, *result);
+                if survey.decisions_after.is_some() {
+                    self.decisions.on_surveyed(decisions);
+                }
+                for (action, request) in requests {
                     self.tasks.push(Item::Request(action, request, None));
                 }
             }
             (output, task, _) => panic!("{output:?} is not the output of {task:?}"),
+        }
+    }
+
+    /// Frees the rows or the request that waited for a task.
+    fn release(&mut self, cx: &mut Context, on_finish: OnFinish) {
+        match on_finish {
+            OnFinish::UnloadRows(delivered) => self.retries.unload(delivered),
+            OnFinish::CompleteRequest(Some((ack, bytes))) => {
+                cx.buffer.remove(bytes);
+                cx.acks.complete(ack);
+            }
+            _ => {}
         }
     }
 
@@ -130,8 +152,6 @@ impl Quarantine {
     ) {
         if let Task::Request { request, .. } = task {
             self.retries.on_request(request, &aggregates);
-            self.retries
-                .skip_due_rows(request.positions.iter().copied().filter(|row| self.waiting.is_sending(*row)));
         }
         match task {
             Task::Request { action: OperatorAction::Retry, .. } | Task::AutoRetry => {
@@ -150,7 +170,7 @@ impl Quarantine {
                 self.on_rows_resolved(rows, &aggregates);
                 // The broker may have rejected only the discarded messages.
                 scheduler.end_pauses(now);
-                // `postrider.erase` changes its rows before it submits the request, so the counts are unknown.
+                // The `postrider.erase` of release 0.3 changes its rows before it submits the request, so the counts are unknown.
                 if rows < request.positions.len() as u64 {
                     self.waiting.on_task_failed();
                     self.waiting.on_erased(&aggregates);
@@ -168,12 +188,11 @@ impl Quarantine {
         }
     }
 
-    /// Accounts for delivered or discarded rows. The `free` aggregates have no undelivered row left, but one
-    /// with an event still waiting to be stored stays parked, so that later events cannot overtake it.
+    /// Accounts for delivered or discarded rows. The `free` aggregates have no undelivered row left.
     fn on_rows_resolved(&mut self, rows: u64, free: &[AggregateHash]) {
         self.index.undelivered = self.index.undelivered.saturating_sub(rows);
-        for &key in free.iter().filter(|&&key| !self.tasks.is_storing(key)) {
-            self.index.unpark(key);
+        for &key in free {
+            self.unpark(key);
         }
     }
 }

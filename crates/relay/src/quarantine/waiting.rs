@@ -145,9 +145,16 @@ impl WaitingRows {
         self.survey.has_run()
     }
 
-    /// Whether the scheduled row at this position is being sent, or its outcome has yet to be recorded.
-    pub(super) fn is_sending(&self, row: Position) -> bool {
-        self.loaded.contains_key(&Unit::Row(row))
+    /// Whether a row of the unit is being sent, or its outcome has yet to be recorded.
+    pub(super) fn is_unit_loaded(&self, unit: Unit) -> bool {
+        self.loaded.contains_key(&unit)
+    }
+
+    /// The positions of the loaded scheduled rows.
+    pub(super) fn loaded_independent_rows(&self) -> impl Iterator<Item = Position> {
+        self.loaded
+            .keys()
+            .filter_map(|unit| if let Unit::Row(position) = unit { Some(*position) } else { None })
     }
 
     /// Returns the next task on waiting rows. The kinds of task take turns, so that storing a large backlog does

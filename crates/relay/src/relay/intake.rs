@@ -95,8 +95,12 @@ impl Relay {
                 let ack = acks.track()?;
                 self.quarantine.submit(&mut self.cx, command, ack);
             }
+            Item::Decision(decision) if decision.command.slot == settings.slot => {
+                let ack = acks.track()?;
+                self.quarantine.on_streamed_decision(&mut self.cx, decision, ack);
+            }
             // These requests are for another relay.
-            Item::Event(_) | Item::Command(_) => self.count_ignored(Ignored::Command),
+            Item::Event(_) | Item::Command(_) | Item::Decision(_) => self.count_ignored(Ignored::Command),
             Item::ReplayControl => self.quarantine.on_replay_control(),
             Item::BadCommand(why) => {
                 telemetry.notify(Notice::BadCommand { position, why });

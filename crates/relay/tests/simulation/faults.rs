@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
-pub(crate) const FAULTS: [&str; 39] = [
+pub(crate) const FAULTS: [&str; 48] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
@@ -13,6 +13,13 @@ pub(crate) const FAULTS: [&str; 39] = [
     "confirm overdue",
     "crash of the relay",
     "crash of the server, slot position lost",
+    "decision: aggregate discarded",
+    "decision: confirm overrides it",
+    "decision: follower discarded",
+    "decision: row cancelled",
+    "decision: row erased",
+    "decision: row sent early",
+    "decision: waits for the relay",
     "duplicate delivered",
     "keepalive inside a transaction",
     "keepalive with outstanding events",
@@ -36,6 +43,8 @@ pub(crate) const FAULTS: [&str; 39] = [
     "quarantine: row delivered",
     "quarantine: task committed, result lost",
     "quarantine: task failed",
+    "replay cancelled",
+    "replay submitted",
     "session restarted",
     "stale keepalive",
     "waiting: row delivered",

@@ -6,8 +6,10 @@
 
 mod behaviour;
 mod broker;
+mod decisions;
 mod faults;
 mod fuzz;
+mod operator;
 mod oracle;
 mod quarantine;
 mod settings;

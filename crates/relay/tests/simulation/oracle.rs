@@ -2,9 +2,9 @@
 //!
 //! No event is acknowledged before it is complete, overtakes an earlier event of its aggregate, or is
 //! published after its confirm or while it is parked. In the end, each one is delivered or was discarded by
-//! an operator.
+//! an operator. Once a command has reported that it stopped an event, that event is neither at the broker nor confirmed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_relay::quarantine::Scope;
 use postrider_relay::{Lsn, Position, QuarantineScope, Settings, Snapshot, Unrouted, Window, WindowId};
@@ -27,10 +27,16 @@ pub(crate) struct Oracle {
     windows_of_session: BTreeSet<WindowId>,
     /// Events with two messages whose first one was stored or returned.
     first: BTreeSet<Event>,
+    /// The replayed events, each with its replay.
+    replayed: BTreeMap<Event, u32>,
+    /// The cancelled replays, and whether the relay has had a new session since.
+    cancelled_replays: BTreeMap<u32, bool>,
 }
 
-fn is_sendable(state: State) -> bool {
-    matches!(state, State::Released | State::Waiting | State::Scheduled)
+fn is_sendable(at: Position, table: &Table) -> bool {
+    let has_sendable_state =
+        |row: &Row| matches!(row.state, State::Released | State::Waiting | State::Scheduled);
+    table.rows.get(&at).is_none_or(has_sendable_state) || table.database.decisions.is_awaited(at)
 }
 
 impl Oracle {
@@ -48,11 +54,22 @@ impl Oracle {
             confirmed_in_session,
             windows_of_session,
             first: BTreeSet::new(),
+            replayed: BTreeMap::new(),
+            cancelled_replays: BTreeMap::new(),
         }
     }
 
     pub(crate) fn first(&mut self, event: Event) {
         self.first.insert(event);
+    }
+
+    pub(crate) fn replayed(&mut self, event: Event, replay: u32) {
+        self.replayed.insert(event, replay);
+    }
+
+    pub(crate) fn replay_cancelled(&mut self, replay: u32) {
+        self.cancelled_replays.insert(replay, false);
+        self.accepted.extend(self.replayed.iter().filter(|(_, id)| **id == replay).map(|(event, _)| *event));
     }
 
     pub(crate) fn published(&mut self, window: &Window, table: &Table) {
@@ -61,11 +78,17 @@ impl Oracle {
             let event = event(message.message_id());
             assert!(!self.confirmed_in_session.contains(&event), "{event:?} is published after its confirm");
             let is_early = due_us(event).is_some_and(|due_us| table.database.now_us < due_us);
-            assert!(!is_early, "{event:?} is published before it is due");
-            let state = table.rows.get(&message.position).map(|row| row.state);
+            let row = table.rows.get(&message.position);
+            let is_decided = row.is_some_and(|row| row.decision.is_some());
+            assert!(!is_early || is_decided, "{event:?} is published before it is due");
+            assert!(is_sendable(message.position, table), "{event:?} is published, and its row is {row:?}");
+            // A cancellation does not apply to the events of the replay that have been quarantined.
+            let is_cancelled =
+                self.replayed.get(&event).and_then(|id| self.cancelled_replays.get(id)) == Some(&true);
+            let has_failed = row.is_some_and(|row| row.state != State::Waiting);
             assert!(
-                state.is_none_or(is_sendable),
-                "{event:?} is published, and in the quarantine it is {state:?}"
+                !is_cancelled || has_failed,
+                "{event:?} is published after the cancellation of its replay"
             );
         }
     }
@@ -79,10 +102,11 @@ impl Oracle {
     pub(crate) fn new_session(&mut self) {
         self.confirmed_in_session.clear();
         self.windows_of_session.clear();
+        self.cancelled_replays.values_mut().for_each(|is_known| *is_known = true);
     }
 
     pub(crate) fn returned(&mut self, event: Event) {
-        if self.settings.unrouted == Unrouted::Accept {
+        if self.settings.unrouted == Unrouted::Accept || self.replayed.contains_key(&event) {
             self.accepted.insert(event);
         }
     }
@@ -97,14 +121,13 @@ impl Oracle {
     }
 
     pub(crate) fn marked_delivered(&self, event: Event) {
-        assert!(self.confirmed.contains(&event), "{event:?} is marked delivered unconfirmed");
+        let is_complete = self.confirmed.contains(&event) || self.accepted.contains(&event);
+        assert!(is_complete, "{event:?} is marked delivered unconfirmed");
     }
 
     /// Checks a waiting row that is deleted.
     pub(crate) fn deleted(&mut self, event: Event) {
-        if !self.accepted.contains(&event) {
-            self.marked_delivered(event);
-        }
+        self.marked_delivered(event);
         // If the slot has yet to resend the event, it now finds no row and the event is published again.
         self.confirmed_in_session.remove(&event);
     }
@@ -117,8 +140,8 @@ impl Oracle {
     /// Checks that each message in flight has either no quarantine row or a released one.
     pub(crate) fn awaited(&self, messages: impl Iterator<Item = (WindowId, Position)>, table: &Table) {
         let ours = messages.filter(|(window, _)| self.windows_of_session.contains(window));
-        for row in ours.filter_map(|(_, position)| table.rows.get(&position)) {
-            assert!(is_sendable(row.state), "{row:?} is at the broker");
+        for (_, at) in ours {
+            assert!(is_sendable(at, table), "{:?} is at the broker", table.rows[&at]);
         }
     }
 
@@ -195,6 +218,15 @@ impl Oracle {
                 let given_up = state == Some(State::Discarded) || self.accepted.contains(event);
                 assert!(given_up || self.delivered.contains(event), "seed {seed}: {event:?} is lost");
             }
+        }
+        for event in self
+            .replayed
+            .keys()
+            .filter(|event| !self.delivered.contains(event) && !self.accepted.contains(event))
+        {
+            let is_discarded =
+                table.rows.values().any(|row| row.event == *event && row.state == State::Discarded);
+            assert!(is_discarded, "seed {seed}: the replay of {event:?} is lost");
         }
         assert_eq!(wal.reported.0, wal.end, "seed {seed}: the slot does not follow the log");
         let left = (snapshot.quarantine_events, snapshot.parked_aggregates, snapshot.held_events);

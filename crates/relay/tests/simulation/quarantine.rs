@@ -1,4 +1,4 @@
-//! Runs quarantine tasks over an unreliable connection, and simulates an operator.
+//! Runs quarantine tasks over an unreliable connection.
 
 use std::sync::Arc;
 
@@ -9,7 +9,6 @@ use postrider_relay::{Lsn, OperatorAction, Position};
 use crate::faults::Faults;
 use crate::oracle::Oracle;
 use crate::table::{State, Table};
-use crate::wal::{Command, Wal};
 
 static LARGE_BODY: [u8; 600 << 10] = [0; 600 << 10];
 
@@ -81,9 +80,16 @@ impl Quarantine {
             }
             Task::Delivered(positions) => {
                 for at in positions {
-                    oracle.marked_delivered(self.table.rows[at].event);
+                    let row = &self.table.rows[at];
+                    oracle.marked_delivered(row.event);
+                    if matches!(row.state, State::Parked | State::Discarded) {
+                        faults.count("decision: confirm overrides it");
+                    }
                 }
                 faults.count("quarantine: row delivered");
+            }
+            Task::Refresh(_) if !self.table.database.decisions.awaited.is_empty() => {
+                faults.count("decision: waits for the relay");
             }
             Task::Positions { .. } => faults.count("quarantine: next position page"),
             _ => {}
@@ -101,7 +107,18 @@ impl Quarantine {
             rows.map(|(at, _)| *at).collect()
         };
         let before = released(&self.table);
+        let awaited: Vec<_> = self.table.database.decisions.awaited.values().flatten().copied().collect();
         let mut result = self.table.perform_task(&task, slot);
+        for at in awaited.into_iter().filter(|at| !self.table.database.decisions.is_awaited(*at)) {
+            let stopped =
+                self.table.rows.get(&at).filter(|row| matches!(row.state, State::Parked | State::Discarded));
+            stopped.into_iter().for_each(|row| oracle.retry_cancelled(row.event));
+        }
+        if let Task::Store(rows) = &task
+            && rows.iter().any(|row| self.table.rows[&row.position].state == State::Discarded)
+        {
+            faults.count("decision: follower discarded");
+        }
         if let TaskOutput::Page { rows, .. } = &mut result.output {
             // Large rows fill the memory of retries, so that rejected ones are deferred.
             for row in rows.iter_mut().filter(|row| row.position.commit_lsn.0 % 3 == 0) {
@@ -119,66 +136,5 @@ impl Quarantine {
             faults.count("quarantine: row deleted");
         }
         result
-    }
-}
-
-/// Submits requests through the WAL.
-#[derive(Default)]
-pub(crate) struct Operator {
-    requests: u32,
-}
-
-impl Operator {
-    /// Submits a random request for one row or for all.
-    pub(crate) fn ask(&mut self, faults: &mut Faults, table: &Table, wal: &mut Wal) {
-        let of = |state: State| -> Vec<Position> {
-            let rows = table.rows.iter().filter(|(_, row)| row.state == state);
-            rows.map(|(at, _)| *at).collect()
-        };
-        // Released rows are rare, so they take priority.
-        let released = of(State::Released);
-        let state = if released.is_empty() { State::Parked } else { State::Released };
-        let rows = if released.is_empty() { of(State::Parked) } else { released };
-        if rows.is_empty() {
-            return;
-        }
-        let all = faults.random.bool();
-        let one = rows[faults.random.usize(..rows.len())];
-        let positions = if all { rows } else { vec![one] };
-        let verb = match (state, faults.random.u32(..4)) {
-            (State::Released, 0..2) => {
-                faults.count("quarantine: discard during a retry");
-                "discard"
-            }
-            (State::Released, _) => "park",
-            (_, 0) => "discard",
-            _ => "retry",
-        };
-        self.request(verb, &positions, faults, wal);
-    }
-
-    /// Discards the unmappable rows or, if there are none, retries the rest.
-    pub(crate) fn clear(&mut self, faults: &mut Faults, table: &Table, wal: &mut Wal) {
-        let parked = |refused: bool| {
-            let rows = table.rows.iter();
-            let rows = rows.filter(|(_, row)| row.state == State::Parked && row.refused == refused);
-            rows.map(|(at, _)| *at).collect::<Vec<_>>()
-        };
-        let (refused, parked) = (parked(true), parked(false));
-        if !refused.is_empty() {
-            self.request("discard", &refused, faults, wal);
-        } else if !parked.is_empty() {
-            self.request("retry", &parked, faults, wal);
-        }
-    }
-
-    fn request(&mut self, verb: &'static str, positions: &[Position], faults: &mut Faults, wal: &mut Wal) {
-        faults.count(match verb {
-            "retry" => "quarantine: retry requested",
-            "park" => "quarantine: park requested",
-            _ => "quarantine: discard requested",
-        });
-        self.requests += 1;
-        wal.commit_with(Vec::new(), Some(Command::new(self.requests, verb, positions)));
     }
 }

@@ -8,6 +8,7 @@ use postrider_relay::quarantine::{
 };
 use postrider_relay::{Lsn, OperatorAction, Position};
 
+use crate::decisions::Decisions;
 use crate::wal::{Event, event};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +33,9 @@ pub(crate) struct Row {
     pub(crate) due_us: Option<i64>,
     pub(crate) draft: StoredMessage,
     command: Option<Position>,
+    /// The last decision that changed the row.
+    pub(crate) decision: Option<i64>,
+    pub(crate) replay: Option<i64>,
     /// The row was pruned. It stays in the map for the oracle.
     pub(crate) deleted: bool,
 }
@@ -48,6 +52,7 @@ pub(crate) struct Database {
     pub(crate) now_us: i64,
     /// The rows of `postrider.command`.
     pub(crate) requests: Vec<RequestRow>,
+    pub(crate) decisions: Decisions,
 }
 
 impl Row {
@@ -102,6 +107,7 @@ impl Table {
                 let aggregates = keys.into_iter().filter(|key| !released(key)).collect();
                 TaskOutput::Changed { rows: rows.len() as u64, aggregates }
             }
+            Task::Refresh(refresh) => self.refresh(refresh),
             Task::Prune { after, .. } => {
                 let rows = self.rows.iter_mut().filter(|(at, row)| !row.deleted && Some(**at) > *after);
                 let mut looked = rows.filter(|(at, _)| at.commit_lsn < persisted);
@@ -127,12 +133,13 @@ impl Table {
             }
             Task::Delivered(positions) => {
                 let now: Vec<_> =
-                    positions.iter().filter(|at| self.rows[at].state == State::Released).copied().collect();
+                    positions.iter().filter(|at| self.rows[at].state != State::Delivered).copied().collect();
                 self.move_to(&now, State::Delivered, None);
                 TaskOutput::Changed { rows: now.len() as u64, aggregates: self.free(positions) }
             }
             Task::PutBack(put_back, _) => {
-                let key = self.rows[&put_back.position].order_key();
+                let head = &self.rows[&put_back.position];
+                let key = head.order_key().filter(|_| head.state == State::Released);
                 let back = |(at, row): (&Position, &Row)| {
                     let selected = *at == put_back.position || (key.is_some() && row.order_key() == key);
                     (selected && row.state == State::Released).then_some(*at)
@@ -154,6 +161,7 @@ impl Table {
         }
         TaskOutput::Opened {
             parked: parked.into_values().collect(),
+            discarded: self.discarded_aggregates(slot).collect(),
             undelivered: self.rows.values().filter(|row| row.is_undelivered()).count() as u64,
             released: self.rows.values().any(|row| row.state == State::Released),
             page: page(self.live_rows().map(|(at, _)| *at).filter(|at| at.commit_lsn >= slot), positions),
@@ -178,6 +186,8 @@ impl Table {
             draft: new_row.draft.clone(),
             due_us: None,
             command: None,
+            decision: None,
+            replay: None,
             deleted: false,
         };
         self.rows.insert(new_row.position, row);

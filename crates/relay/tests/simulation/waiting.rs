@@ -14,28 +14,38 @@ use crate::table::{State, Table, released};
 /// The size of every row.
 pub(crate) const ROW_BYTES: u64 = 500;
 
+fn is_waiting(state: State) -> bool {
+    matches!(state, State::Waiting | State::Scheduled)
+}
+
 impl Table {
     /// Runs a task. `slot` is the slot's current and its persisted position.
     pub(crate) fn perform_task(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskResult {
-        let before = self.counts();
+        let (before, last_decision) = (self.counts(), self.database.decisions.last);
         let output = match task {
             Task::Store(rows) if !rows[0].is_waiting() => {
                 for row in rows {
                     self.store(row);
                 }
-                TaskOutput::Quarantined { released: Vec::new() }
+                TaskOutput::Quarantined { released: self.follow_heads(rows) }
             }
             Task::Store(rows) => self.store_waiting(rows),
             Task::Read { units, rows, .. } => self.read(units, *rows),
             Task::ReadDue { after, .. } => self.read_due(*after),
             Task::Finish { delivered, failed, .. } => {
-                self.rows.retain(|at, _| !delivered.contains(at));
+                self.rows.retain(|at, row| !(delivered.contains(at) && is_waiting(row.state)));
+                for (_, row) in self.rows.iter_mut().filter(|(at, _)| delivered.contains(at)) {
+                    row.state = State::Delivered;
+                }
                 for (row, _, scope) in failed {
                     self.park_waiting(row, *scope);
                 }
                 TaskOutput::Done
             }
             Task::Survey(survey) => TaskOutput::Surveyed(Box::new(self.survey(survey))),
+            Task::Recount { expected, last_decision: known } if *known != last_decision => {
+                TaskOutput::Recounted { undelivered: *expected, parked: None }
+            }
             // The list is always returned, so that the oracle would notice an aggregate that is unparked wrongly.
             Task::Recount { .. } => {
                 let rows =
@@ -47,6 +57,7 @@ impl Table {
                 return TaskResult {
                     output: self.perform_on_failed(task, slot),
                     change: RowCounts::default(),
+                    last_decision,
                 };
             }
         };
@@ -57,7 +68,7 @@ impl Table {
             spilled_bytes: after.spilled_bytes - before.spilled_bytes,
             scheduled: after.scheduled - before.scheduled,
         };
-        TaskResult { output, change }
+        TaskResult { output, change, last_decision }
     }
 
     pub(crate) fn counts(&self) -> RowCounts {
@@ -72,11 +83,11 @@ impl Table {
     }
 
     fn store_waiting(&mut self, rows: &[RowToStore]) -> TaskOutput {
-        for RowToStore { row, due_us, .. } in rows {
+        for RowToStore { row, due_us, replay, .. } in rows {
             if self.store(row) {
                 let stored = self.rows.get_mut(&row.position).expect("it was just stored");
                 stored.state = if due_us.is_some() { State::Scheduled } else { State::Waiting };
-                stored.due_us = *due_us;
+                (stored.due_us, stored.replay) = (*due_us, *replay);
             }
         }
         TaskOutput::Stored { now_us: self.database.now_us }
@@ -85,7 +96,7 @@ impl Table {
     fn waiting_row(&self, at: Position) -> WaitingRow {
         let row = &self.rows[&at];
         let failure = row.refused.then(|| (Reason::NullColumn, "no type".to_owned()));
-        WaitingRow { row: released(at, row), failure, replay: None, is_redirected: false }
+        WaitingRow { row: released(at, row), failure, replay: row.replay, is_redirected: false }
     }
 
     /// Reads few units and rows, as if the rows were large.
@@ -116,7 +127,9 @@ impl Table {
 
     fn park_waiting(&mut self, failed: &FailedRetry, scope: Scope) {
         let head = self.rows.get_mut(&failed.position).expect("a failed row exists");
-        (head.state, head.scope) = (State::Parked, scope);
+        if is_waiting(head.state) {
+            (head.state, head.scope) = (State::Parked, scope);
+        }
         let key = head.order_key();
         for row in self.rows.values_mut().filter(|row| row.state == State::Waiting && row.order_key() == key)
         {
@@ -135,10 +148,13 @@ impl Table {
             request.verb == "cancel_replay"
                 || survey.requests_except.as_ref().is_some_and(|ids| !ids.contains(&request.id))
         };
+        let decisions = self.database.decisions.requests.iter();
+        let decisions =
+            decisions.filter(|request| survey.decisions_after.is_some_and(|id| request.id > id)).take(2);
         SurveyResult {
             aggregates: aggregates.into_values().collect(),
             counts: survey.counts.then(|| self.counts()),
-            requests: self.database.requests.iter().filter(is_wanted).cloned().collect(),
+            requests: self.database.requests.iter().filter(is_wanted).chain(decisions).cloned().collect(),
             ..SurveyResult::default()
         }
     }

@@ -39,6 +39,17 @@ impl Command {
         Self { id, verb, argument }
     }
 
+    /// The request `id` of the replay `replay`.
+    pub(crate) fn replay(id: u32, replay: u32, Event { aggregate, seq, .. }: Event) -> Self {
+        let argument = format!(
+            r#"{{"slot": "postrider", "id": {replay}, "table": ["postrider", "outbox"],
+                "columns": [["id", 25, "{aggregate}:{seq}"], ["aggregate_type", 25, "order"], ["aggregate_id", 25, "{aggregate}"],
+                  ["event_type", 25, "placed{}"], ["payload", 114, "1"]]}}"#,
+            aggregate % ROUTES
+        );
+        Self { id, verb: "replay", argument }
+    }
+
     /// Asks for the first event of `aggregate` to be sent to one queue again.
     pub(crate) fn replay_to_queue(aggregate: u32) -> Self {
         let argument = format!(
@@ -258,6 +269,9 @@ fn row(relation: u32, columns: &[Option<String>]) -> Bytes {
 
 /// Aggregates with this id or higher override the exchange.
 pub(crate) const ELSEWHERE: u32 = 90_000;
+
+/// The aggregates of replayed events start at this id.
+pub(crate) const REPLAYED: u32 = 10_000;
 
 /// The aggregate whose events are scheduled.
 pub(crate) const SCHEDULED: u32 = 80_000;

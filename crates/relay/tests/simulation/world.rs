@@ -9,8 +9,9 @@ use postrider_relay::{
 
 use crate::broker::{Broker, Outcome};
 use crate::faults::Faults;
+use crate::operator::Operator;
 use crate::oracle::Oracle;
-use crate::quarantine::{Operator, Quarantine};
+use crate::quarantine::Quarantine;
 use crate::settings::{EXTRA_LANES, seeded};
 use crate::table::Row;
 use crate::waiting::ROW_BYTES;
@@ -45,6 +46,7 @@ impl World {
         options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
+        let operator = Operator::new(random.u32(..4) == 0);
         Self {
             faults: Faults::new(random),
             now: Duration::ZERO,
@@ -56,7 +58,7 @@ impl World {
             check: None,
             broker: Broker::new(!settings.mapping.further.is_empty()),
             quarantine: Quarantine::default(),
-            operator: Operator::default(),
+            operator,
             oracle: Oracle::new(seed, settings.clone()),
             watcher: Watcher::default(),
             settings,
@@ -84,7 +86,7 @@ impl World {
 
     fn step(&mut self) {
         self.now += Duration::from_micros(self.faults.random.u64(..2000));
-        match self.faults.random.u32(..1000) {
+        match self.faults.random.u32(..1030) {
             0..250 if self.workload.is_quiet && self.faults.random.u32(..8) > 0 => {}
             0..250 => self.write(),
             250..600 => self.stream(),
@@ -108,7 +110,20 @@ impl World {
                 self.on_broker_outcomes(outcomes);
             }
             988..990 => self.broker.choose_killer(&mut self.faults),
-            990..996 => self.operator.ask(&mut self.faults, &self.quarantine.table, &mut self.wal),
+            990..1011 => self.operator.ask(&mut self.faults, &mut self.quarantine.table, &mut self.wal),
+            1011..1020 => {
+                self.operator.intervene(&mut self.faults, &mut self.quarantine.table, &mut self.wal)
+            }
+            // The oracle does not track the requests that the publication skips.
+            1020..1026 if !self.wal.covered => {}
+            1020..1026 => {
+                self.operator.replay(
+                    &mut self.faults,
+                    &mut self.oracle,
+                    &mut self.quarantine.table,
+                    &mut self.wal,
+                );
+            }
             _ => self.now += Duration::from_millis(self.faults.random.u64(..40_000)),
         }
         // The relay spills only after it has watched a full buffer for a while, and then runs many tasks.
@@ -168,6 +183,7 @@ impl World {
         if self.walsender.is_none() {
             self.walsender = Some(Walsender::start(&self.wal));
             self.oracle.new_session();
+            self.quarantine.table.database.decisions.start_session();
             self.relay.on_session_start(self.now());
         }
         for _ in 0..self.faults.random.usize(1..40) {
@@ -341,6 +357,7 @@ impl World {
         self.relay = watched(self.settings.clone(), &self.options);
         self.watcher = Watcher::default();
         self.broker.lose_relay();
+        self.quarantine.table.database.decisions.start_session();
         self.oracle.new_session();
     }
 
@@ -351,8 +368,10 @@ impl World {
         if !self.wal.covered {
             self.fix_publication();
         }
-        // A restart clears the flags of events that closed connections.
-        self.crash();
+        // A restart would hide a session that is stuck.
+        if self.faults.random.bool() {
+            self.crash();
+        }
         for round in 0..3000 {
             self.now += Duration::from_millis(100);
             let recovered = self.broker.recover();
@@ -372,15 +391,22 @@ impl World {
                 self.run_outputs();
             }
             let undelivered = !self.quarantine.table.rows.values().all(Row::is_finished);
-            if !undelivered && self.wal.reported.0 == self.wal.end {
+            let is_awaited = !self.quarantine.table.database.decisions.awaited.is_empty();
+            if !undelivered && !is_awaited && self.wal.reported.0 == self.wal.end {
+                assert_eq!(
+                    self.relay.snapshot(self.now()).quarantine_events,
+                    0,
+                    "the relay has miscounted its rows"
+                );
                 return;
             }
             if round % 30 == 29 {
-                self.operator.clear(&mut self.faults, &self.quarantine.table, &mut self.wal);
+                self.operator.clear(&mut self.faults, &mut self.quarantine.table, &mut self.wal);
                 // A hold ends only with a successful delivery.
                 self.write();
             }
         }
+        panic!("the relay does not finish: {:?}", self.quarantine.table);
     }
 }
 

@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
-use crate::sql::state::RowState::{Cancelled, Delivered, Parked, Waiting};
-use crate::sql::state::{DEFERRED, UNDELIVERED};
+use crate::sql::state::DEFERRED;
+use crate::sql::state::RowState::{Delivered, Parked, Waiting};
 
 /// The rows `q` at the positions in $2 and $3, with their number `at` in those arrays.
 const NAMED: &str = "
@@ -63,23 +63,23 @@ impl Transaction<'_> {
     async fn record_deliveries(&self, delivered: &[Position]) -> Result<(), Error> {
         let (lsns, indexes) = position::of_all(delivered);
         let named: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        // A row that was cancelled while its event was at the broker must not claim that it was never sent.
         let delete = format!(
             "delete from postrider.quarantine
-             where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED} or q.state = {Cancelled}))
+             where ctid = any (array(select q.place from {NAMED} where q.state in {DEFERRED}))
              returning state, {SIZE} as size"
         );
         if usize::try_from(self.remove(&delete, &named).await?) == Ok(delivered.len()) {
             return Ok(());
         }
-        // `scheduled send` may have released a row while its event was at the broker. The command reads the result from
-        // that row, so the row is kept.
+        // An operator may have released, cancelled or erased a row while its event was at the broker. The confirm
+        // overrides that, and the row is kept because the command reads the result from it.
         let mark = format!(
-            "update postrider.quarantine set state = {Delivered}, changed_at = now()
-             where ctid = any (array(select q.place from {NAMED} where q.state in {UNDELIVERED}))"
+            "update postrider.quarantine p set state = {Delivered}, changed_at = now()
+             from {NAMED} where p.ctid = q.place and q.state <> {Delivered} returning q.state, 0 as size"
         );
-        let marked = self.execute(&mark, &named).await?;
-        self.count(RowCounts { quarantined: -marked.cast_signed(), ..RowCounts::default() });
+        let statement = format!("with marked as ({mark}) select {COUNTS} from marked");
+        let marked = self.query(&statement, &named, counts).await?.pop().unwrap_or_default();
+        self.count(RowCounts { quarantined: -marked.quarantined, ..RowCounts::default() });
         Ok(())
     }
 

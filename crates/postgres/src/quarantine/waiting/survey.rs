@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::store::unix_us;
 use crate::quarantine::{Parameter, Transaction, key};
-use crate::sql::position::{self, position};
+use crate::sql::position::{self, RowError, position};
 use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
@@ -41,7 +41,7 @@ const HAS_LOCK: &str = "select where pg_current_xact_id_if_assigned() is not nul
 const MAY_READ_REQUESTS: &str =
     "select where has_table_privilege(to_regclass('postrider.command'), 'select')";
 
-/// The requests that cancel replays. Unless $2 is null, also up to 100 requests whose rows were chosen at or after the
+/// The requests that cancel replays. Unless $2 is null, also up to 100 unapplied requests whose rows were chosen at or after the
 /// slot's position $3, and whose ids are not in $2.
 const REQUESTS: &str = "
 select id, verb, argument::text, requested_by from postrider.command
@@ -49,13 +49,14 @@ where verb = 'cancel_replay' and argument ->> 'slot' = $1
 union all
 (select id, verb, argument::text, requested_by from postrider.command
  where $2 is not null and verb in ('retry', 'park', 'discard') and argument ->> 'slot' = $1 and id <> all ($2)
+   and not argument ? 'applied'
    and case when argument ->> 'before' ~ '^[0-9A-F]{1,8}/[0-9A-F]{1,8}$' then (argument ->> 'before')::pg_lsn >= $3 end
  order by id limit 100)
 order by id";
 
 impl Transaction<'_> {
     pub(in crate::quarantine) async fn survey(&self, survey: &Survey) -> Result<SurveyResult, Error> {
-        let requests = self.requests(survey.requests_except.as_deref()).await?;
+        let requests = self.requests(survey).await?;
         let mut result = SurveyResult {
             has_old_schema: self.schema < SchemaLevel::SCHEDULING,
             requests,
@@ -107,20 +108,25 @@ impl Transaction<'_> {
         Ok(self.execute(MAY_READ_REQUESTS, &[]).await? > 0)
     }
 
-    async fn requests(&self, except: Option<&[i64]>) -> Result<Vec<RequestRow>, Error> {
+    async fn requests(&self, survey: &Survey) -> Result<Vec<RequestRow>, Error> {
         if !self.may_read_requests().await? {
             return Ok(Vec::new());
         }
         let parameters: [Parameter<'_>; 2] =
-            [(&except, Type::INT8_ARRAY), (&PgLsn::from(self.confirmed.0), Type::PG_LSN)];
-        let decode = |row: &Row| {
-            Ok(RequestRow {
-                id: row.try_get(0)?,
-                verb: row.try_get(1)?,
-                argument: row.try_get(2)?,
-                by: row.try_get(3)?,
-            })
-        };
-        self.query(REQUESTS, &parameters, decode).await
+            [(&survey.requests_except, Type::INT8_ARRAY), (&PgLsn::from(self.confirmed.0), Type::PG_LSN)];
+        let mut requests = self.query(REQUESTS, &parameters, request_row).await?;
+        if let Some(id) = survey.decisions_after {
+            requests.extend(self.decisions_after(id).await?);
+        }
+        Ok(requests)
     }
+}
+
+pub(in crate::quarantine) fn request_row(row: &Row) -> Result<RequestRow, RowError> {
+    Ok(RequestRow {
+        id: row.try_get("id")?,
+        verb: row.try_get("verb")?,
+        argument: row.try_get("argument")?,
+        by: row.try_get("requested_by")?,
+    })
 }

@@ -1,4 +1,5 @@
 //! Executes the discard requests that were committed but will never arrive, because their slot was lost or moved.
+//! Only a release or a schema before 0.4 leaves such requests, because `postrider.decide` changes the rows itself.
 
 use std::time::Duration;
 

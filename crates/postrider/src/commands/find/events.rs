@@ -144,8 +144,9 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         // `postrider.cancellation` stores the time at which `cancel` was called. The transaction may have committed
         // later.
         RowProof::Passed if is_cancelled && !is_early => (
-            State::Cancelled,
-            "it was cancelled before it was due; if that transaction committed after the due time, it may have been sent"
+            State::Unknown,
+            "cancel was called before it was due, but the relay has no record of having stopped it; it was sent if that \
+             transaction committed after the due time"
                 .to_owned(),
             None,
         ),
@@ -225,12 +226,11 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
             (State::Cancelled, format!("it was cancelled{by} at {at}Z"))
         }
         // A restart or a recovery can read an event that was already sent.
-        Some(RowState::Cancelled) => (
-            State::Cancelled,
-            "it was cancelled and will not be sent; it may have been sent before, if the cancellation came after its due time \
-             or after scheduled send"
-                .to_owned(),
+        Some(RowState::Cancelled) if stored.is_cancelled_late && !stored.is_replay => (
+            State::Unknown,
+            "it was cancelled after its due time; it will not be sent from now on, but may have been sent before".to_owned(),
         ),
+        Some(RowState::Cancelled) => (State::Cancelled, "it was cancelled before it was due".to_owned()),
         Some(RowState::Delivered) if stored.is_erased => {
             (State::Delivered, format!("it was delivered, and erased{by} at {at}Z"))
         }

@@ -1,14 +1,14 @@
-//! `postrider quarantine retry`, `park` and `discard`: submits a request to the relay and reports the result.
+//! `postrider quarantine retry`, `park` and `discard`: makes a decision and reports the result.
 //!
-//! A request is a row in `postrider.command`, which the relay reads like an event. Once committed, it is
-//! executed even if this command stops waiting.
+//! A decision holds from its commit, even if this command stops waiting. The command waits for the delivery of retried
+//! events, and for the outcome of stopped events that the relay may have been sending.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use postrider_postgres::{Admin, EventResult, Filter, RowState, SubmittedRequest};
+use postrider_postgres::{Admin, EventResult, Filter, ParkedEvent, RowState, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
@@ -106,11 +106,11 @@ impl EventStatus {
         match self {
             EventStatus::Delivered => "delivered",
             EventStatus::Discarded => "discarded",
-            EventStatus::Parked => "parked",
-            EventStatus::ParkedAgain => "parked again",
+            EventStatus::Parked => "quarantined",
+            EventStatus::ParkedAgain => "quarantined again",
             EventStatus::Released => "being sent",
             EventStatus::NotRead => "not read yet",
-            EventStatus::Left => "left parked",
+            EventStatus::Left => "left in quarantine",
         }
     }
 }
@@ -151,7 +151,7 @@ pub(super) async fn preview_discard(
     Ok(ExitCode::from(EXIT_USAGE))
 }
 
-/// Waits for the relay to execute a submitted request, and prints the result.
+/// Waits for the outcome of a submitted request, and prints the result.
 pub(super) async fn report(
     admin: &Admin,
     verb: OperatorAction,
@@ -177,29 +177,40 @@ pub(super) async fn report(
     let Some(wait) = args.waiting.limit() else {
         return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
     };
+    // An applied request also accounts for the followers that were stored after it.
+    let is_applied = request.is_applied();
+    let status = |state: &str, ours: bool, passed: bool| {
+        let is_retried = is_applied && verb == OperatorAction::Retry;
+        EventStatus::of(verb, state, ours || is_retried, passed || is_applied)
+    };
     let result = async {
         let passed = wait_for_result(admin, request, wait).await?;
         let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
         for group in admin.result_counts(request).await? {
-            *counts.entry(EventStatus::of(verb, &group.state, group.ours, passed)).or_default() +=
-                group.events;
+            *counts.entry(status(&group.state, group.ours, passed)).or_default() += group.events;
         }
         anyhow::Ok((passed, counts, admin.event_results(request, LISTED_MAX).await?))
     };
     let (passed, counts, outcomes) =
         result.await.with_context(|| format!("wait for the result of {}", request_ids(request)))?;
+    let became = |outcome: &EventResult| status(&outcome.event.state, outcome.ours, passed);
     if json {
-        output.outcomes = outcomes.into_iter().map(|outcome| EventJson::of(verb, outcome, passed)).collect();
+        output.outcomes =
+            outcomes.into_iter().map(|outcome| EventJson::of(became(&outcome), outcome.event)).collect();
         output.became = Some(counts.clone());
         print_json(&output)?;
     } else {
-        let row = |outcome: &EventResult| {
-            cells(outcome, EventStatus::of(verb, &outcome.event.state, outcome.ours, passed))
-        };
-        print_table(&HEADER, outcomes.iter().map(row))?;
+        print_table(&HEADER, outcomes.iter().map(|outcome| cells(outcome, became(outcome))))?;
         print(&format!("{}\n", describe_counts(&counts)))?;
     }
-    let failures = failures(verb, &counts, wait);
+    let mut failures = failures(verb, &counts, wait);
+    if is_applied && !passed {
+        failures.push(format!(
+            "after {} s an event may still be at the broker, and becomes delivered if RabbitMQ confirms it; see postrider \
+             status, and postrider find for the result",
+            wait.as_secs()
+        ));
+    }
     for failure in &failures {
         notice(failure);
     }
@@ -280,11 +291,10 @@ fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
 }
 
 impl EventJson {
-    fn of(verb: OperatorAction, outcome: EventResult, passed: bool) -> Self {
-        let EventResult { event, ours } = outcome;
+    fn of(became: EventStatus, event: ParkedEvent) -> Self {
         Self {
             position: event.position.to_string(),
-            became: EventStatus::of(verb, &event.state, ours, passed),
+            became,
             aggregate_type: event.aggregate_type,
             aggregate_id: event.aggregate_id,
             message_id: event.message_id,
@@ -311,13 +321,13 @@ fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String
                 format!("{events} failed and went back to the quarantine: fix the cause, then retry")
             }
             EventStatus::Left => {
-                format!("the relay has read the request and left {events} parked; see its log")
+                format!("the relay has read the request and left {events} in quarantine; see its log")
             }
             EventStatus::Discarded if verb != OperatorAction::Discard => {
                 format!("{events} discarded by another request")
             }
             EventStatus::Delivered if verb == OperatorAction::Discard => {
-                format!("{events} delivered before the relay executed the discard")
+                format!("{events} delivered before the discard could stop it")
             }
             // Cancelling a retry is expected to leave some events delivered.
             EventStatus::Delivered | EventStatus::Discarded | EventStatus::Parked => return None,

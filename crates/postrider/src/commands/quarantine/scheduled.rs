@@ -3,14 +3,13 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, Cancellation, Filter, ParkedEvent, RelayTarget};
+use postrider_postgres::{Admin, Cancellation, Filter, ParkedEvent, RelayTarget, RowState, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
-use super::{PAGE_ROWS, aggregate, request};
+use super::{PAGE_ROWS, aggregate, connect_for, request};
 use crate::cli::Scheduled;
-use crate::commands::erase::wait_for_relays;
-use crate::commands::{connect, failure, unconfirmed};
+use crate::commands::{failure, unconfirmed};
 use crate::config::{Config, build};
 use crate::output::table::{Table, count, escape_or_dash, or_dash, size_cell};
 use crate::output::{JsonArray, notice, print, print_json};
@@ -25,15 +24,19 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
         Scheduled::Send(args) => args.filter("send")?,
         Scheduled::Cancel { filter, .. } => filter.required("cancel")?,
     };
-    let admin = connect(config).await?;
+    let admin = connect_for(config, &filter).await?;
     admin.require_current_schema().await?;
+    let target = build::target(config)?;
+    if !admin.has_active_relay(&target).await? {
+        notice(
+            "no relay is active, so this omits the events that were written since it stopped; postrider find shows them",
+        );
+    }
     match command {
         Scheduled::List { limit, output, .. } => list(&admin, slot, &filter, *limit, output.json).await,
-        Scheduled::Cancel { yes, output, .. } => {
-            cancel(&admin, &build::target(config)?, &filter, *yes, output.json).await
-        }
+        Scheduled::Cancel { yes, output, .. } => cancel(&admin, &target, &filter, *yes, output.json).await,
         Scheduled::Send(args) => {
-            admin.check_relay_reads_requests(&build::target(config)?).await?;
+            SubmittedRequest::check_possible(&admin, &target).await?;
             let submitted = admin.send_scheduled(slot, &filter).await?;
             if submitted.commands.is_empty() && !args.output.json {
                 print("nothing to send: no such event is scheduled\n")?;
@@ -114,12 +117,15 @@ async fn cancel(
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     let slot = target.slot();
-    let Cancellation { events, mut cancelled, due } = Cancellation::run(admin, slot, filter, !yes).await?;
+    let Cancellation { events, mut cancelled, due, withdrawal } =
+        Cancellation::run(admin, slot, filter, !yes).await?;
     let mut is_certain = true;
-    if !due.is_empty() && admin.has_active_relay(target).await? {
-        is_certain = wait_for_relays(admin, WITHDRAW_TIMEOUT, |relay| relay == slot).await?.is_empty();
-        // The relay deletes the row of an event that it has delivered.
-        cancelled -= (due.len() - admin.stored_events_at(slot, &due).await?.len()) as u64;
+    if !due.is_empty() {
+        is_certain = withdrawal.wait(admin, target, WITHDRAW_TIMEOUT).await?.is_empty();
+        // The relay marks the row of an event that it has delivered. Before release 0.4, it deleted the row.
+        let rows = admin.stored_events_at(slot, &due).await?;
+        let stopped = rows.iter().filter(|row| row.event.state != RowState::Delivered.as_str()).count();
+        cancelled -= (due.len() - stopped) as u64;
     }
     if json {
         print_json(&CancelJson { events, cancelled })?;

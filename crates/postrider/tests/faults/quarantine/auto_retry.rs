@@ -82,7 +82,7 @@ async fn invalid_events_and_those_parked_by_an_operator_stay_parked() -> Result<
         wait_undelivered(scenario, 5).await?;
         let admin = scenario.env.admin.clone();
         let failed = admin.output(&["quarantine", "retry", "--id", &retried]).await?;
-        ensure!(failed.stdout.contains("1 parked again"), "{failed}");
+        ensure!(failed.stdout.contains("1 quarantined again"), "{failed}");
 
         // With many attempts the row stays released, so that the operator can park it.
         restart_with(scenario, "retry.attempts", "1000").await?;

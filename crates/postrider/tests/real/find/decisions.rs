@@ -150,7 +150,8 @@ async fn a_decision_is_kept_for_as_long_as_its_outbox_row() -> Result<()> {
     lose_source(&env, Source::Polling).await?;
     expect(&env.admin, "recover", 0).await?;
     env.expect_empty_queue().await?;
-    wait_found(&env.admin, "--all", &["discarded", "cancelled", "cancelled"]).await.map(drop)
+    // The row of a late cancellation may also belong to a duplicate of an event that was sent.
+    wait_found(&env.admin, "--all", &["discarded", "cancelled", "unknown"]).await.map(drop)
 }
 
 #[tokio::test]

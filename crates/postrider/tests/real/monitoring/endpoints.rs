@@ -193,7 +193,7 @@ async fn trace_log_contains_no_payloads_or_secrets() -> Result<()> {
     let rows = env.wait_rows("three rows", |rows| rows.len() == 3).await?;
     assert!(rows.iter().any(|row| row["reason"] == "unrouted"), "{rows:?}");
     let (printed, _) = expect(&env.admin, "quarantine retry --all", 1).await?;
-    assert!(printed.contains("3 parked again"), "{printed}");
+    assert!(printed.contains("3 quarantined again"), "{printed}");
     relay.expect_drain().await?;
     assert!(relay.count_lines(" DEBUG ") > 0, "expected debug lines:\n{}", relay.log_text());
     drop(relay);

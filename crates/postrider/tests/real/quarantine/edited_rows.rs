@@ -55,7 +55,7 @@ async fn repaired_rows_are_delivered_and_invalid_rows_are_parked_again() -> Resu
     {
         assert!(printed.contains(part), "expected {part:?} in {printed}");
     }
-    assert!(printed.ends_with("3 delivered, 3 parked again\n"), "{printed}");
+    assert!(printed.ends_with("3 delivered, 3 quarantined again\n"), "{printed}");
     assert!(stderr.contains("fix the cause, then retry"), "{stderr}");
 
     let mut delivered = BTreeMap::new();

@@ -47,7 +47,7 @@ async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> 
 
     // A retry without a fix parks all three again.
     let (printed, stderr) = expect(&env.operator(), "quarantine retry --aggregate order/42", 1).await?;
-    assert!(printed.ends_with("\n3 parked again\n"), "{printed}");
+    assert!(printed.ends_with("\n3 quarantined again\n"), "{printed}");
     assert!(
         printed.contains("\tchannel_closed: ") && stderr.contains("3 events failed"),
         "{printed}{stderr}"
@@ -61,16 +61,14 @@ async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> 
         env.expect_message(id).await?;
     }
 
-    // A discard can be requested while no relay is running. The follower can then be retried separately.
+    // A discard takes effect while no relay is running. The follower can then be retried separately.
     let poison = env.write_to_exchange(&missing).await?;
     let second = env.write_to_exchange(name).await?;
     env.wait_parked(2).await.with_context(|| relay.log_text())?;
     relay.expect_drain().await?;
-    let (_, stderr) =
-        expect(&env.operator(), &format!("quarantine discard --id {poison} --yes --wait 1"), 1).await?;
-    assert!(stderr.contains("it is stored and will be executed"), "{stderr}");
+    expect(&env.operator(), &format!("quarantine discard --id {poison} --yes"), 0).await?;
+    env.wait_parked(1).await?;
     let mut relay = RelayProcess::start(&env.program)?;
-    env.wait_parked(1).await.with_context(|| relay.log_text())?;
     let (printed, _) = expect(&env.operator(), "quarantine retry --all", 0).await?;
     assert!(printed.ends_with("\n1 delivered\n"), "{printed}");
     env.expect_message(&second).await?;

@@ -1,6 +1,7 @@
 //! Undeliverable events and the `postrider quarantine` commands.
 
 mod blocked;
+mod decisions;
 mod edited_rows;
 mod end_to_end;
 mod list_and_show;

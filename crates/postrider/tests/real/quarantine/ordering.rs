@@ -173,6 +173,7 @@ async fn discarded_and_delivered_rows_are_not_resent_after_a_crash() -> Result<(
     ];
     let rows = env.wait_states(&expected).await?;
     assert_eq!(env.next_message().await?.message_id(), delivered);
+    relay.wait_log("executed: discard", LIMIT).await?;
     // The discarded aggregate is delivered directly again. The slot has not passed any of the rows.
     let live = write(&env.sql, "discarded", 3, None).await?;
     env.wait_message(&live).await?;

@@ -1,5 +1,5 @@
-//! The requests that `quarantine retry`, `park` and `discard` write, and how they report the result. SQL
-//! statements simulate the relay.
+//! The requests that `quarantine retry`, `park` and `discard` write, and how they report the result, if
+//! they cannot change the rows themselves. SQL statements simulate the relay.
 
 use std::time::Duration;
 
@@ -12,6 +12,13 @@ use super::operator::park_many;
 use crate::support::{LIMIT, TestEnv, command, expect, observe_for};
 
 impl TestEnv {
+    /// The operator's role has the privileges of release 0.3, so its commands only submit requests.
+    async fn with_requests_only(test: &str) -> Result<Self> {
+        let env = Self::with_operator(test).await?;
+        env.execute("revoke execute on function postrider.decide from postrider_operator").await?;
+        Ok(env)
+    }
+
     /// The verbs and arguments of all requests.
     async fn requests(&self) -> Result<Vec<(String, Value)>> {
         // PostgreSQL 19 pads the second half of an LSN with zeros.
@@ -60,7 +67,7 @@ const LATER: &str = "insert into postrider.quarantine
 
 #[tokio::test]
 async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine retry").await?;
+    let env = TestEnv::with_requests_only("quarantine retry").await?;
     env.park_some().await?;
     let output =
         env.with_simulated_relay("quarantine retry --reason unrouted", &[LATER, RELEASE, DELIVER]).await?;
@@ -92,7 +99,7 @@ async fn retry_requests_whole_aggregates_and_waits_for_delivery() -> Result<()> 
 
 #[tokio::test]
 async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine again").await?;
+    let env = TestEnv::with_requests_only("quarantine again").await?;
     env.park_some().await?;
     let again = "update postrider.quarantine set state = 'parked', changed_at = now(), attempts = 24,
                    detail = 'still nobody' where command_id = $id and index > 0";
@@ -130,7 +137,7 @@ async fn failed_retry_is_reported_with_its_reason() -> Result<()> {
 
 #[tokio::test]
 async fn unread_request_remains_pending() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine unread").await?;
+    let env = TestEnv::with_requests_only("quarantine unread").await?;
     env.park_some().await?;
     let (printed, stderr) = expect(&env.operator(), "quarantine retry --all --wait 1", 1).await?;
     assert!(printed.ends_with("\n5 not read yet\n"), "{printed}");
@@ -153,7 +160,7 @@ async fn unread_request_remains_pending() -> Result<()> {
 
 #[tokio::test]
 async fn command_stops_waiting_when_the_relay_skips_its_request() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine left").await?;
+    let env = TestEnv::with_requests_only("quarantine left").await?;
     env.park_some().await?;
     let past = format!("select pg_replication_slot_advance('{}', pg_current_wal_lsn())", env.name());
     // Concurrent tests also write WAL, so keep advancing until the slot passes the LSN that the command saw.
@@ -170,14 +177,14 @@ async fn command_stops_waiting_when_the_relay_skips_its_request() -> Result<()> 
             failed = follow => return failed,
         };
     assert_eq!(output.code, Some(1), "{output}");
-    assert!(output.stdout.ends_with("1 left parked\n"), "{output}");
-    assert!(output.stderr.contains("has read the request and left 1 event parked"), "{output}");
+    assert!(output.stdout.ends_with("1 left in quarantine\n"), "{output}");
+    assert!(output.stderr.contains("has read the request and left 1 event in quarantine"), "{output}");
     Ok(())
 }
 
 #[tokio::test]
 async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine others").await?;
+    let env = TestEnv::with_requests_only("quarantine others").await?;
     env.park_some().await?;
     let output =
         env.with_simulated_relay("quarantine retry --aggregate order/1 --wait 10", &[RELEASE]).await?;
@@ -193,7 +200,7 @@ async fn retry_reports_unfinished_and_concurrently_discarded_events() -> Result<
 
 #[tokio::test]
 async fn park_cancels_a_retry() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine park").await?;
+    let env = TestEnv::with_requests_only("quarantine park").await?;
     env.park_some().await?;
     let (printed, _) = expect(&env.operator(), "quarantine park --aggregate order/1", 0).await?;
     assert_eq!(printed, "nothing to park: no such event is retrying\n");
@@ -220,7 +227,7 @@ async fn park_cancels_a_retry() -> Result<()> {
 
 #[tokio::test]
 async fn discard_needs_confirmation_and_requests_only_matching_rows() -> Result<()> {
-    let env = TestEnv::with_operator("quarantine discard").await?;
+    let env = TestEnv::with_requests_only("quarantine discard").await?;
     env.park_some().await?;
     let (printed, stderr) = expect(&env.operator(), "quarantine discard --aggregate order/1", 2).await?;
     assert_eq!(printed, "");

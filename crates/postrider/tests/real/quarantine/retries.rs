@@ -44,7 +44,7 @@ async fn second_failure_during_a_retry_parks_the_remaining_events() -> Result<()
     assert_eq!(relay.count_lines("event quarantined"), 1, "{}", relay.log_text());
     env.queue.bind(env.name(), "first").await?;
     let (printed, _) = expect(&env.admin, "quarantine retry --all", 1).await?;
-    assert!(printed.ends_with("2 delivered, 2 parked again\n"), "{printed}");
+    assert!(printed.ends_with("2 delivered, 2 quarantined again\n"), "{printed}");
     let rows = env.wait_states(&[("1", "delivered"), ("1", "delivered"), ("1", "parked"), ("1", "parked")]);
     let rows = rows.await?;
     assert_eq!((&rows[2]["reason"], &rows[2]["attempts"]), (&json!("unrouted"), &json!(1)));
@@ -101,7 +101,7 @@ async fn retry_into_a_full_queue_can_be_cancelled() -> Result<()> {
     relay.wait_log("RabbitMQ refuses events of this route", LIMIT).await?;
     let (printed, _) = expect(&env.admin, "quarantine park --aggregate order/1", 0).await?;
     assert!(printed.starts_with("request 2: park 3 events, with 1 aggregate\n"), "{printed}");
-    assert!(printed.ends_with("\n3 parked\n"), "{printed}");
+    assert!(printed.ends_with("\n3 quarantined\n"), "{printed}");
     let (printed, _) = expect(&env.admin, "quarantine park --all", 0).await?;
     assert_eq!(printed, "nothing to park: no such event is retrying\n");
     // The aggregate is parked again, so its next event is quarantined too.

@@ -1,4 +1,4 @@
-//! Cancels the retry of rows that an operator parks or discards.
+//! Cancels the retry of rows that a request of a release or a schema before 0.4 parks or discards.
 //!
 //! The request runs only when none of its rows is in flight. A row that gets confirmed is therefore marked
 //! `delivered`, and any other is not sent again. All loaded rows of an aggregate are dropped together, and those

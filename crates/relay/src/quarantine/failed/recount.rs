@@ -17,8 +17,9 @@ pub(crate) struct Recount {
 }
 
 impl Recount {
-    /// Returns the task if it is due. `expected` is the number of rows that the relay knows of.
-    pub(crate) fn next_task(&mut self, now: Duration, expected: u64) -> Option<Task> {
+    /// Returns the task if it is due. `expected` is the number of rows that the relay knows of, after the
+    /// decision `last_decision`.
+    pub(crate) fn next_task(&mut self, now: Duration, expected: u64, last_decision: i64) -> Option<Task> {
         if expected == 0 {
             self.due = None;
             return None;
@@ -27,7 +28,7 @@ impl Recount {
             return None;
         }
         self.started = now;
-        Some(Task::Recount { expected })
+        Some(Task::Recount { expected, last_decision })
     }
 
     pub(crate) fn finish(&mut self, now: Duration) {

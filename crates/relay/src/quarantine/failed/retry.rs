@@ -34,9 +34,6 @@ pub(crate) struct RetryBatch {
     more: bool,
     /// The number of loaded rows of each unit.
     units: BTreeMap<Unit, usize>,
-    /// Scheduled rows that the relay was already sending when a request released them. They are excluded from pages, so
-    /// that they are not sent twice.
-    already_due: BTreeSet<Position>,
     /// The units that wait in `turns`, each with its first row and the number of that row's delivered messages.
     deferred: BTreeMap<Unit, (Position, u16)>,
     /// The same for the units whose deferral has ended.
@@ -55,21 +52,14 @@ impl RetryBatch {
         self.more = true;
     }
 
-    /// Excludes these rows from later pages, because the relay is already sending them as scheduled events.
-    pub(crate) fn skip_due_rows(&mut self, rows: impl IntoIterator<Item = Position>) {
-        self.already_due.extend(rows);
+    /// Whether a row of the unit is being sent, or its outcome has yet to be recorded.
+    pub(crate) fn is_loaded(&self, unit: Unit) -> bool {
+        self.units.contains_key(&unit)
     }
 
-    /// Stops excluding the rows for which `is_sending` returns false. If such a row was not delivered, it is still in the
-    /// state `released`, and a later page loads it.
-    pub(crate) fn resume_due_rows(&mut self, is_sending: impl Fn(Position) -> bool) {
-        let before = self.already_due.len();
-        self.already_due.retain(|row| is_sending(*row));
-        self.more |= self.already_due.len() < before;
-    }
-
-    /// The task that reads the next page, if there is room for one.
-    pub(crate) fn next_page(&mut self, now: Duration) -> Option<Task> {
+    /// The task that reads the next page, if there is room for one. It skips the rows that are being sent because they
+    /// are `due`, in case an operator has released one of them.
+    pub(crate) fn next_page(&mut self, now: Duration, due: impl Iterator<Item = Position>) -> Option<Task> {
         if !self.has_room() {
             return None;
         }
@@ -81,7 +71,7 @@ impl RetryBatch {
             return None;
         }
         let mut busy = Vec::new();
-        let mut busy_rows: Vec<_> = self.already_due.iter().copied().collect();
+        let mut busy_rows: Vec<_> = due.collect();
         for unit in self.units.keys().chain(self.deferred.keys()) {
             match *unit {
                 Unit::Aggregate(key) => busy.push(key),
@@ -215,6 +205,10 @@ impl RetryBatch {
         std::mem::take(&mut self.delivered)
     }
 
+    pub(crate) fn delivered(&self) -> &[RetriedRow] {
+        &self.delivered
+    }
+
     pub(crate) fn has_delivered(&self) -> bool {
         !self.delivered.is_empty()
     }
@@ -260,11 +254,11 @@ mod tests {
         };
         let mut batch = RetryBatch::default();
         batch.mark_more();
-        assert!(batch.next_page(Duration::ZERO).is_some());
+        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_some());
         let events = batch.load(vec![row(1), row(2)], false, usize::MAX).remove(0);
         batch.unload(events[0].retried_row());
-        assert!(batch.next_page(Duration::ZERO).is_none(), "one row is still loaded");
+        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_none(), "one row is still loaded");
         batch.unload(events[1].retried_row());
-        assert!(batch.next_page(Duration::ZERO).is_some());
+        assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_some());
     }
 }

@@ -29,6 +29,10 @@ impl Quarantine {
             event.complete(cx);
         } else if let Some(due_us) = due_us {
             self.waiting.schedule(aggregate, event, due_us);
+        } else if let Some(key) = self.decisions.discarded_with(aggregate, event.position) {
+            // The table decides whether the event is discarded, so later events must not overtake it until then.
+            self.index.park(key, event.position);
+            self.store_follower(cx, aggregate, event);
         } else if self.index.blocks(aggregate, event.position) {
             self.store_follower(cx, aggregate, event);
         } else {

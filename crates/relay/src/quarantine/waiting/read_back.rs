@@ -197,6 +197,11 @@ impl WaitingRows {
         self.finished.delivered.push(row);
     }
 
+    /// The delivered rows that no task has deleted yet.
+    pub(in crate::quarantine) fn delivered(&self) -> &[RetriedRow] {
+        &self.finished.delivered
+    }
+
     /// Queues the first of `rows` to be parked. Returns the number of rows that are parked behind it.
     pub(in crate::quarantine) fn on_failed(
         &mut self,

@@ -1,12 +1,13 @@
 //! Asks the database once a second for what the stream does not tell, or tells too late: the age of the waiting rows,
-//! cancellations, and the requests that are stuck behind a full buffer. An idle relay asks nothing.
+//! cancellations, decisions, and the requests that are stuck behind a full buffer. An idle relay without stored events
+//! asks nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{SpilledAggregate, WaitingRows};
 use crate::context::Context;
-use crate::outbox::{OperatorAction, Request, StoredRequest};
+use crate::outbox::{Decision, OperatorAction, Request, StoredRequest};
 use crate::pgoutput::Position;
 use crate::publish::Scheduler;
 use crate::quarantine::task::{Survey, SurveyResult, Task, Unit};
@@ -31,8 +32,12 @@ pub(super) struct SurveyTimer {
     pub(super) oldest_us: Option<i64>,
     pub(super) lateness: Duration,
     pub(super) has_old_schema: bool,
-    /// A replay may have been cancelled, so the survey should not wait for its interval.
+    /// The next survey should not wait for its interval.
     is_urgent: bool,
+    /// An operator could decide about a quarantined row.
+    has_quarantined_rows: bool,
+    /// The id after which there are decisions to read.
+    decisions_after: Option<i64>,
 }
 
 impl SurveyTimer {
@@ -56,6 +61,16 @@ impl WaitingRows {
         self.survey.count_again();
     }
 
+    /// Counts the rows again without delay, because a decision has changed their numbers.
+    pub(in crate::quarantine) fn count_now(&mut self) {
+        (self.survey.needs_counts, self.survey.is_urgent) = (true, true);
+    }
+
+    /// Tells the next survey whether to look for new decisions, and after which id it should read those that are known.
+    pub(in crate::quarantine) fn watch_decisions(&mut self, has_quarantined_rows: bool, after: Option<i64>) {
+        (self.survey.has_quarantined_rows, self.survey.decisions_after) = (has_quarantined_rows, after);
+    }
+
     /// Notes that reading is paused, so that operators' requests may be waiting in the stream.
     pub(in crate::quarantine) fn on_paused(&mut self, now: Duration) {
         self.survey.paused_since.get_or_insert(now);
@@ -73,9 +88,9 @@ impl WaitingRows {
         };
         // A short pause ends before a request could notice it.
         let was_paused = timer.paused_since.is_some_and(|since| since + SURVEY_EVERY <= now);
-        let has_rows = counts.spilled > 0 || counts.scheduled > 0;
-        let is_wanted = timer.is_requested || was_paused || has_rows || cx.replays.is_active();
-        if !(timer.is_urgent || (is_wanted && due <= now)) {
+        let has_rows = counts.spilled > 0 || counts.scheduled > 0 || timer.has_quarantined_rows;
+        let is_wanted = timer.is_requested || has_rows || cx.replays.is_active();
+        if !(timer.is_urgent || was_paused || timer.decisions_after.is_some() || (is_wanted && due <= now)) {
             return None;
         }
         (timer.is_requested, timer.is_urgent) = (false, false);
@@ -84,19 +99,20 @@ impl WaitingRows {
             aggregates: false,
             counts: std::mem::take(&mut timer.needs_counts),
             requests_except: was_paused.then(|| timer.early_requests.iter().copied().collect()),
+            decisions_after: timer.decisions_after,
             oldest_from: timer.oldest_from,
             cancellations_after: (counts.scheduled > 0).then_some(timer.last_cancellation),
         }))
     }
 
-    /// Applies the answers, and returns the requests to execute ahead of the stream.
+    /// Applies the answers, and returns the requests to execute ahead of the stream and the new decisions.
     pub(in crate::quarantine) fn on_surveyed(
         &mut self,
         cx: &mut Context,
         scheduler: &mut Scheduler,
         now: Duration,
         result: SurveyResult,
-    ) -> Vec<(OperatorAction, Request)> {
+    ) -> (Vec<(OperatorAction, Request)>, Vec<Decision>) {
         for (key, first, rows) in result.aggregates {
             self.spilled.insert(key, SpilledAggregate::new(first, rows));
             self.turns.push(Unit::Aggregate(key));
@@ -113,10 +129,11 @@ impl WaitingRows {
         (timer.has_old_schema, timer.lateness) = (result.has_old_schema, result.lateness);
         (timer.oldest_from, timer.oldest_us) = result.oldest.unzip();
         timer.last_cancellation = result.last_cancellation.unwrap_or(timer.last_cancellation);
-        let (mut early, mut cancelled) = (Vec::new(), Vec::new());
+        let (mut early, mut decisions, mut cancelled) = (Vec::new(), Vec::new(), Vec::new());
         for row in result.requests {
             match StoredRequest::parse(row.id, &row.verb, &row.argument, &row.by) {
                 Some(StoredRequest::CancelReplays(ids)) => cancelled.push(ids),
+                Some(StoredRequest::Decision(decision)) => decisions.push(decision),
                 Some(StoredRequest::Quarantine(action, request)) => {
                     timer.early_requests.insert(row.id);
                     early.push((action, request));
@@ -129,6 +146,6 @@ impl WaitingRows {
             scheduler.retry_now(|head| cx.replays.is_cancelled(head.replay));
             self.turns.probe_now(now);
         }
-        early
+        (early, decisions)
     }
 }

@@ -88,6 +88,7 @@ fn map(corpus: &Corpus, input: &[Step], seen: &mut BTreeSet<String>) {
                 "event".to_owned()
             }
             Ok(Item::Event(EventRow { result: Err(refused), .. })) => format!("refused: {}", refused.reason),
+            Ok(Item::Decision(_)) => "decision".to_owned(),
             Ok(Item::Command(command)) => format!("command: {}", command.verb.as_str()),
             Ok(Item::ReplayControl) => "replay control".to_owned(),
             Ok(Item::SkippedTable(_)) => "ignored: other_table".to_owned(),
@@ -288,13 +289,20 @@ impl<'a> Harness<'a> {
 fn task_result(task: &Task) -> TaskResult {
     let page = PositionPage { positions: Vec::new(), complete: true };
     let output = match task {
-        Task::Open { .. } => TaskOutput::Opened { parked: Vec::new(), undelivered: 0, released: false, page },
+        Task::Open { .. } => TaskOutput::Opened {
+            parked: Vec::new(),
+            discarded: Vec::new(),
+            undelivered: 0,
+            released: false,
+            page,
+        },
         Task::Positions { .. } => TaskOutput::Positions(page),
         Task::Store(rows) if rows[0].is_waiting() => TaskOutput::Stored { now_us: EPOCH_US },
         Task::Store(_) => TaskOutput::Quarantined { released: Vec::new() },
         Task::Request { .. } | Task::AutoRetry | Task::Delivered(_) => {
             TaskOutput::Changed { rows: 0, aggregates: Vec::new() }
         }
+        Task::Refresh(_) => TaskOutput::Refreshed(Vec::new()),
         Task::Page { .. } => TaskOutput::Page { rows: Vec::new(), more: false },
         Task::PutBack(..) | Task::Finish { .. } => TaskOutput::Done,
         Task::Prune { .. } => TaskOutput::Pruned { rows: 0, requests: 0, next: None },
@@ -303,7 +311,7 @@ fn task_result(task: &Task) -> TaskResult {
         Task::Survey(_) => TaskOutput::Surveyed(Box::default()),
         Task::Recount { .. } => TaskOutput::Recounted { undelivered: 0, parked: None },
     };
-    TaskResult { output, change: RowCounts::default() }
+    TaskResult { output, change: RowCounts::default(), last_decision: 0 }
 }
 
 /// Imitates the replication client, which decodes begin, commit and logical messages itself.

@@ -1,4 +1,4 @@
-//! Executes operator requests: release, discard or park rows.
+//! Executes the requests of a release or a schema before 0.4, whose commands do not change the rows themselves.
 //!
 //! A request changes only rows that precede it in the WAL and that neither it nor a later request has
 //! changed. It therefore has no effect when it is read again after a restart.
@@ -6,15 +6,14 @@
 //! While the relay's buffer is full, a request is also executed *early*, before the stream reaches it. Its position is
 //! not known then, so the rows that it changes get its id but no position, and ids decide which request is later.
 
-use postrider_relay::Position;
 use postrider_relay::quarantine::task::{Arrival, RowCounts, TaskOutput};
 use postrider_relay::quarantine::{AggregateHash, Request};
 use tokio_postgres::types::Type;
 
-use super::waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
-use super::{Parameter, Transaction};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::quarantine::waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
+use crate::quarantine::{Parameter, Transaction};
 use crate::sql::position;
 use crate::sql::state::RowState::{self, Discarded, Parked, Released, Waiting};
 use crate::sql::state::{DEFERRED, States, UNDELIVERED};
@@ -58,24 +57,6 @@ select k from unnest($2) k left join lateral (
   limit 1) later on true
 where later.found is null"};
 
-/// Of the aggregates $2 and those of the rows at $3 and $4, selects the ones with no row in the given states.
-const WITHOUT_ROWS_IN: &str = "
-select k.aggregate_key
-from (
-  select unnest($2) as aggregate_key
-  union
-  select q.aggregate_key
-  from unnest($3, $4) n (commit_lsn, index)
-  cross join lateral (
-    select aggregate_key from postrider.quarantine
-    where slot = $1 and commit_lsn = n.commit_lsn and index = n.index
-      and scope = 'key' and aggregate_key is not null limit 1) q) k
-left join lateral (
-  select true as waits from postrider.quarantine
-  where slot = $1 and aggregate_key = k.aggregate_key and state in {states}
-    and scope = 'key' limit 1) u on true
-where u.waits is null";
-
 /// A request's change of state.
 #[derive(Clone, Copy)]
 struct Change<'a> {
@@ -90,7 +71,11 @@ impl Transaction<'_> {
     ///
     /// If the request names a row of scope `key`, the row's whole aggregate is released. If it names a scheduled row, that
     /// row is released before its due time. A scheduled row is left unchanged if its event or its replay is cancelled.
-    pub(super) async fn release(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
+    pub(in crate::quarantine) async fn release(
+        &self,
+        request: &Request,
+        arrival: Arrival,
+    ) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Parked]), to: Released };
         let mut rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         if self.schema >= SchemaLevel::SCHEDULING {
@@ -116,10 +101,16 @@ impl Transaction<'_> {
     }
 
     /// Parks released rows. Naming a row of scope `key` parks its whole aggregate.
-    pub(super) async fn park(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
+    pub(in crate::quarantine) async fn park(
+        &self,
+        request: &Request,
+        arrival: Arrival,
+    ) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: States(&[Released]), to: Parked };
         let rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
-        let aggregates = self.without_rows_in(change.from, &request.aggregates, &request.positions).await?;
+        let heads = self.heads(&request.aggregates, &request.positions).await?;
+        let aggregates =
+            heads.iter().filter(|head| head.is_released() != Some(true)).map(|head| head.key).collect();
         Ok(TaskOutput::Changed { rows, aggregates })
     }
 
@@ -141,7 +132,11 @@ impl Transaction<'_> {
     }
 
     /// Discards parked and released rows. Naming a row discards only that row.
-    pub(super) async fn discard(&self, request: &Request, arrival: Arrival) -> Result<TaskOutput, Error> {
+    pub(in crate::quarantine) async fn discard(
+        &self,
+        request: &Request,
+        arrival: Arrival,
+    ) -> Result<TaskOutput, Error> {
         let change = Change { request, arrival, from: UNDELIVERED, to: Discarded };
         let rows = self.change_state(change, &request.aggregates).await?;
         let aggregates = self.unblocked_aggregates(&request.aggregates, &request.positions).await?;
@@ -174,29 +169,6 @@ impl Transaction<'_> {
             [(&at, Type::PG_LSN), (&index, Type::INT8), (id, Type::INT8), (by, Type::TEXT)];
         self.for_each(statement, positions, &this).await
     }
-
-    /// Returns those aggregates that have no undelivered rows left.
-    pub(super) async fn unblocked_aggregates(
-        &self,
-        aggregates: &[AggregateHash],
-        rows: &[Position],
-    ) -> Result<Vec<AggregateHash>, Error> {
-        self.without_rows_in(UNDELIVERED, aggregates, rows).await
-    }
-
-    /// See [`WITHOUT_ROWS_IN`].
-    async fn without_rows_in(
-        &self,
-        states: States,
-        aggregates: &[AggregateHash],
-        rows: &[Position],
-    ) -> Result<Vec<AggregateHash>, Error> {
-        let keys = bytes_of(aggregates);
-        let (commit_lsns, indexes) = position::of_all(rows);
-        let parameters: [Parameter<'_>; 3] =
-            [(&keys, Type::BYTEA_ARRAY), (&commit_lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
-        self.keys(&WITHOUT_ROWS_IN.replace("{states}", &states.to_string()), &parameters).await
-    }
 }
 
 impl Change<'_> {
@@ -223,6 +195,8 @@ impl Change<'_> {
                     if to == Discarded { precedes } else { "true".to_owned() },
                 ),
             };
+            // A row that an executed discard names is not undelivered, so a later retry has only overtaken this one.
+            let superseded = if to == Discarded { "false" } else { &superseded };
             let movable = format!("state in {from} and {order} and {superseded} is not true");
             statement = statement
                 .replace(&format!("{{position {lsn}, {index}}}"), &position)

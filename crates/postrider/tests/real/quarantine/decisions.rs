@@ -1,0 +1,143 @@
+//! A decision holds from its commit, whatever the relay is doing, and a selector never misses events silently.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use nix::sys::signal::Signal;
+use serde_json::json;
+use testenv::eventually;
+use testenv::link::Link;
+use testenv::link::frame::Protocol;
+
+use super::operator::park_many;
+use super::retries::{full_queue, setup, write};
+use crate::support::{LIMIT, TestEnv, count_states, expect, observe_for, states};
+
+#[tokio::test]
+async fn a_discard_holds_for_a_stopped_relay_and_includes_unread_followers() -> Result<()> {
+    let mut env = setup("discard stopped").await?;
+    env.set("quarantine.auto_retry", "true");
+    let mut relay = env.start_relay().await?;
+    write(&env, 2, 1, "nowhere").await?;
+    env.wait_rows("two rows", |rows| rows.len() == 2).await?;
+    relay.expect_drain().await?;
+    env.wait_slot_free().await?;
+
+    write(&env, 1, 2, "order.unread").await?;
+    for selection in ["order/1", "order/2 --no-wait"] {
+        expect(&env.admin, &format!("quarantine discard --yes --aggregate {selection}"), 0).await?;
+    }
+    assert_eq!(states(&env.rows().await?), [("1", "discarded"), ("2", "discarded")]);
+    let later = env.text("select postrider.emit('order', '1', 'paid', '{}')::text").await?;
+    env.queue.bind(env.name(), "nowhere").await?;
+
+    let mut relay = env.start_relay().await?;
+    assert_eq!(env.next_message().await?.message_id(), later);
+    env.wait_acknowledged().await?;
+    assert_eq!(count_states(&env.rows().await?)["discarded"], 4);
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
+    relay.expect_drain().await?;
+    env.expect_empty_queue().await
+}
+
+#[tokio::test]
+async fn a_command_waits_only_for_events_that_the_relay_may_be_sending() -> Result<()> {
+    let env = setup("frozen relay").await?;
+    let mut relay = env.start_relay().await?;
+    write(&env, 2, 1, "nowhere").await?;
+    env.wait_states(&[("1", "parked"), ("2", "parked")]).await?;
+    let full = full_queue(&env).await?;
+    env.retry("--aggregate order/1 --no-wait").await?;
+    relay.wait_log("RabbitMQ refuses events of this route", LIMIT).await?;
+    // This event holds the slot back.
+    env.execute("select postrider.emit('order', '3', 'placed', '{}', routing_key => 'nowhere')").await?;
+
+    relay.signal(Signal::SIGSTOP)?;
+    expect(&env.admin, "quarantine discard --yes --aggregate order/2 --wait 1", 0).await?;
+    let (_, stderr) = expect(&env.admin, "quarantine park --aggregate order/1 --wait 1", 1).await?;
+    assert!(stderr.contains("an event may still be at the broker"), "{stderr}");
+    // The relay has not seen that decision, so it still has the event in memory.
+    expect(&env.admin, "quarantine discard --yes --aggregate order/1 --wait 1", 1).await?;
+    relay.signal(Signal::SIGCONT)?;
+
+    let is_seen = "select ((decisions_seen ->> 'id')::bigint = last_decision and decisions_seen -> 'unsettled' = '[]')::text
+                   from postrider.relay";
+    eventually("the relay to follow", LIMIT, async || Ok((env.text(is_seen).await? == "true").then_some(())))
+        .await?;
+    env.queue.bind(env.name(), "nowhere").await?;
+    full.delete().await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    assert_eq!(states(&env.rows().await?), [("1", "discarded"), ("2", "discarded")]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_confirm_overrides_a_discard_and_delays_no_other_decision() -> Result<()> {
+    let mut env = setup("late discard").await?;
+    let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
+    env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
+    let mut relay = env.start_relay().await?;
+    write(&env, 2, 1, "nowhere").await?;
+    env.wait_states(&[("1", "parked"), ("2", "parked")]).await?;
+    env.queue.bind(env.name(), "nowhere").await?;
+    link.stall();
+    env.retry("--aggregate order/1 --no-wait").await?;
+    relay.wait_log("executed: retry", LIMIT).await?;
+    observe_for(Duration::from_millis(1500)).await;
+
+    let discard = expect(&env.admin, "quarantine discard --yes --aggregate order/1", 1);
+    let others = async {
+        env.wait_states(&[("1", "discarded"), ("2", "parked")]).await?;
+        expect(&env.admin, "quarantine discard --yes --aggregate order/2", 0).await?;
+        link.resume();
+        anyhow::Ok(())
+    };
+    let ((printed, stderr), ()) = tokio::try_join!(discard, others)?;
+    assert!(
+        printed.ends_with("\n1 delivered\n") && stderr.contains("before the discard"),
+        "{printed}{stderr}"
+    );
+    assert_eq!(states(&env.rows().await?), [("1", "delivered"), ("2", "discarded")]);
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_large_decision_is_applied_at_once_and_announced_in_parts() -> Result<()> {
+    let env = TestEnv::with_operator("decide many").await?;
+    park_many(&env, 2500).await?;
+    let (printed, _) = expect(&env.operator(), "quarantine retry --all --no-wait", 0).await?;
+    assert_eq!(printed, "requests 1 to 3: retry 2500 events, with 2500 aggregates\n");
+    let applied = "select string_agg(argument ->> 'applied', ' ' order by id) from postrider.command";
+    assert_eq!(env.text(applied).await?, "1000 1000 500");
+    let (result, _) = env.operator_json("quarantine park --all", 0).await?;
+    assert_eq!(result["became"]["parked"], json!(2500));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_selector_that_cannot_find_its_events_is_refused() -> Result<()> {
+    let mut env = TestEnv::new("blind selector").await?;
+    env.execute("select postrider.emit('customer', '42', 'joined', '{}')").await?;
+    env.set("outbox.ordered", "false");
+    for command in [
+        "erase --yes",
+        "find",
+        "replay",
+        "quarantine list",
+        "quarantine discard --yes",
+        "scheduled cancel --yes",
+    ] {
+        let (_, stderr) = expect(&env.admin, &format!("{command} --aggregate customer/42"), 2).await?;
+        assert!(stderr.contains("outbox.ordered = false") && stderr.contains("--id"), "{stderr}");
+    }
+    env.set("outbox.ordered", "true");
+    env.set("outbox.id", "");
+    for command in ["erase --yes", "find"] {
+        let (_, stderr) = expect(&env.admin, &format!("{command} --id 7/1/0/10/0"), 1).await?;
+        assert!(stderr.contains("has no column for outbox.id"), "{stderr}");
+    }
+    assert_eq!(env.text("select count(*)::text from postrider.outbox").await?, "1");
+    Ok(())
+}
