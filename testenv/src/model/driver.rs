@@ -192,7 +192,12 @@ impl<'a> Driver<'a> {
         let end = Instant::now() + self.patience;
         loop {
             match self.init(name).await {
-                Err(_) if Instant::now() < end => sleep(RETRY_MAX).await,
+                Err(error)
+                    if Instant::now() < end
+                        && format!("{error:#}").contains("did not deliver all events within") =>
+                {
+                    sleep(RETRY_MAX).await
+                }
                 result => return result,
             }
         }
@@ -320,6 +325,13 @@ impl<'a> Driver<'a> {
         let (disable, enable) = (trigger("disable"), trigger("enable always"));
         match action {
             RelayAction::Kill => return self.kill(name).await,
+            RelayAction::Takeover => {
+                let mut standby = self.relay_program(name).run()?;
+                standby.wait_reason("standby", self.patience).await?;
+                let deployment = &mut self.deployments[name as usize];
+                // Dropping the active relay kills it.
+                return deployment.process.insert(standby).wait_ready(self.patience).await.map(drop);
+            }
             RelayAction::Stop => {
                 let process = self.deployments[name as usize].process.as_mut().context("find the relay")?;
                 let status = process.terminate(LIMIT).await?;
@@ -352,11 +364,16 @@ impl<'a> Driver<'a> {
         self.start_relay(name, model, action == RelayAction::AutoRecover).await
     }
 
-    async fn start_relay(&mut self, name: RelayName, model: &Model, recovers: bool) -> Result<()> {
-        let mut program = self.program(name, RELAY).set("recover.auto", recovers.to_string());
+    fn relay_program(&self, name: RelayName) -> Program {
+        let program = self.program(name, RELAY);
         if self.setup.has(Feature::Spilling) {
-            program = program.set("limits.in_flight_events", "1").set("limits.spill_bytes", "1000000000");
+            return program.set("limits.in_flight_events", "1").set("limits.spill_bytes", "1000000000");
         }
+        program
+    }
+
+    async fn start_relay(&mut self, name: RelayName, model: &Model, recovers: bool) -> Result<()> {
+        let program = self.relay_program(name).set("recover.auto", recovers.to_string());
         let deployment = &mut self.deployments[name as usize];
         deployment.listed = None;
         let process = deployment.process.insert(program.run()?);

@@ -4,7 +4,7 @@
 //! changes something, and if it completes a pair of steps that the run has not applied yet.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, anyhow};
 use proptest::prelude::{BoxedStrategy, Strategy};
@@ -14,7 +14,7 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use proptest_state_machine::Sequential;
 
 use super::pairs::{History, Pairs};
-use super::reference::{Model, Process};
+use super::reference::{Model, Process, Refusal};
 use super::step::{
     DatabaseAction, Feature, QueueAction, RelayAction, Scope, Sequence, Setup, Shape, Step, Table,
 };
@@ -25,12 +25,16 @@ const STEPS: usize = 30;
 /// The number of steps that write events.
 const LABELS_MAX: usize = 6;
 
+/// How often each case that has several correct results has kept a step from being chosen.
+type Undetermined = Mutex<BTreeMap<&'static str, u64>>;
+
 /// An endless series of sequences that depends only on the seed.
 #[derive(Debug)]
 pub struct Generator {
     runner: TestRunner,
     pairs: Pairs,
     without: Arc<[String]>,
+    undetermined: Arc<Undetermined>,
 }
 
 impl Generator {
@@ -41,18 +45,25 @@ impl Generator {
             runner: TestRunner::new_with_rng(Config::default(), rng),
             pairs: Pairs::default(),
             without: without.into(),
+            undetermined: Arc::default(),
         }
+    }
+
+    /// The cases in which the manual allows several results, each with the number of steps that were left out for it.
+    pub fn undetermined(&self) -> BTreeMap<&'static str, u64> {
+        self.undetermined.lock().expect("no thread has panicked").clone()
     }
 
     /// Returns the next sequence.
     pub fn sequence(&mut self) -> Result<Sequence> {
         type State = (Model, History);
         let (pairs, without) = (self.pairs.clone(), Arc::clone(&self.without));
+        let undetermined = Arc::clone(&self.undetermined);
         let strategy = Sequential::new(
             STEPS.into(),
             || setups().prop_map(|setup| (Model::new(setup), History::default())),
             |(model, _): &State, step: &Step| model.after(*step).is_some(),
-            move |(model, history): &State| steps(model, history, &pairs, &without),
+            move |(model, history): &State| steps(model, history, &pairs, &without, &undetermined),
             |(model, mut history): State, step: &Step| {
                 let after = model.after(*step).expect("the precondition has accepted the step");
                 history.record(*step, &after);
@@ -97,7 +108,13 @@ fn setups() -> impl Strategy<Value = Setup> {
 }
 
 /// Chooses a kind of step, and then one of its steps.
-fn steps(model: &Model, history: &History, pairs: &Pairs, without: &[String]) -> BoxedStrategy<Step> {
+fn steps(
+    model: &Model,
+    history: &History,
+    pairs: &Pairs,
+    without: &[String],
+    undetermined: &Undetermined,
+) -> BoxedStrategy<Step> {
     let labels = model.labels();
     let new = labels.last().map_or(1, |last| last + 1);
     let mut kinds = BTreeMap::<_, Vec<_>>::new();
@@ -105,7 +122,11 @@ fn steps(model: &Model, history: &History, pairs: &Pairs, without: &[String]) ->
         if without.iter().any(|kind| kind == step.kind()) {
             continue;
         }
-        if let Some(after) = model.after(step) {
+        let result = model.try_step(step);
+        if let Err(Refusal::Undetermined(case)) = result {
+            *undetermined.lock().expect("no thread has panicked").entry(case).or_default() += 1;
+        }
+        if let Ok(after) = result {
             let new_pairs =
                 history.pairs(step, &after).into_iter().filter(|&pair| !pairs.contains(pair)).count();
             let novelty = [1, 2, 3, 4][new_pairs.min(3)];

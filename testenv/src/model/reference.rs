@@ -4,18 +4,21 @@
 //! step whose result would depend on timing. A sequence that it accepts therefore has exactly one correct result.
 
 mod commands;
+mod refusal;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use self::refusal::{Accepted, determined, possible};
 use super::lifecycle::{Command, State};
 use super::step::{
-    Aggregate, DatabaseAction, Feature, Label, MANY, QueueAction, RelayAction, RelayName, Route, RowAction,
-    Scope, Setup, Shape, Step, Table,
+    Aggregate, DatabaseAction, Feature, Label, MANY, QueueAction, RelayAction, RelayName, Replay, Route,
+    RowAction, Scope, Setup, Shape, Step, Table,
 };
 use crate::source::Source;
 
+pub(super) use refusal::Refusal;
 pub(super) use relay::{Item, Message, OrderKey, Process, Relay};
 
 /// An event's label, and its number among the events of that label.
@@ -86,6 +89,8 @@ pub(super) struct Model {
     relays: Vec<Relay>,
     /// The database has been restored into another cluster.
     was_restored: bool,
+    /// Outbox rows have been updated or rewritten, or the statistics that would show it are lost.
+    may_have_changed_rows: bool,
     pub(super) report: Report,
     /// The events to which the last step was applied.
     pub(super) touched: BTreeSet<Label>,
@@ -99,6 +104,7 @@ impl Model {
             events: Events::new(),
             relays,
             was_restored: false,
+            may_have_changed_rows: false,
             report: Report::default(),
             touched: BTreeSet::new(),
         };
@@ -122,8 +128,24 @@ impl Model {
 
     /// Returns the model after `step`, or `None` if the step is impossible or its result is not determined.
     pub(super) fn after(&self, step: Step) -> Option<Self> {
-        self.is_possible(step).then_some(())?;
+        self.try_step(step).ok()
+    }
+
+    /// Like [`Self::after`], but says why a step is refused.
+    pub(super) fn try_step(&self, step: Step) -> Accepted<Self> {
+        self.check(step)?;
         let mut next = self.clone();
+        next.may_have_changed_rows |= matches!(
+            step,
+            Step::Row(RowAction::Update, _)
+                | Step::Database(
+                    DatabaseAction::Vacuum
+                        | DatabaseAction::Alter
+                        | DatabaseAction::Crash
+                        | DatabaseAction::Restore
+                )
+                | Step::Replay(Replay::DuringUpdate | Replay::DuringVacuum, ..)
+        );
         next.report = Report { fails: Some(false), ..Report::default() };
         next.touched.clear();
         for relay in &mut next.relays {
@@ -143,7 +165,7 @@ impl Model {
         for relay in &mut next.relays {
             relay.settle(&next.setup, &next.events)?;
         }
-        Some(next)
+        Ok(next)
     }
 
     /// The states that `find` may print for an item. It may say less than the truth, but never something else.
@@ -159,9 +181,8 @@ impl Model {
                 | State::Missed
                 | State::Filtered
         );
-        if has_only_row
-            && (relay.process == Process::Lost || relay.has_skipped || self.setup.has(Feature::Filter))
-        {
+        let may_be_filtered = self.setup.has(Feature::Filter) && self.may_have_changed_rows;
+        if has_only_row && (relay.process == Process::Lost || relay.has_skipped || may_be_filtered) {
             states.push("unknown");
         }
         match item.state {
@@ -176,16 +197,19 @@ impl Model {
         if item.state == State::Skipped && event.is_cancelled {
             states.push("cancelled");
         }
-        // A recovery reads the row again, and a late cancellation then stops the duplicate.
+        // A recovery reads the row again, and cannot tell whether a late cancellation has stopped it or its duplicate.
         if event.is_cancelled_late
-            && matches!(item.state, State::Delivered | State::Dropped | State::Skipped | State::Erased)
+            && matches!(
+                item.state,
+                State::Delivered | State::Dropped | State::Skipped | State::Erased | State::Cancelled
+            )
         {
-            states.push("cancelled");
+            states.push("unknown");
         }
         states
     }
 
-    fn is_possible(&self, step: Step) -> bool {
+    fn check(&self, step: Step) -> Accepted {
         let is_in_setup = match step {
             Step::Emit(shape, label, ..) => {
                 self.events.last_key_value().is_none_or(|(last, _)| last.0 < label)
@@ -216,7 +240,11 @@ impl Model {
                 | Step::Queue(QueueAction::Bind, ..)
                 | Step::Relay(RelayAction::Kill | RelayAction::Stop | RelayAction::LoseSlot, _)
         );
-        is_in_setup && (is_known_while_halted || !self.relays.iter().any(Relay::is_halted))
+        possible(is_in_setup)?;
+        determined(
+            is_known_while_halted || !self.relays.iter().any(Relay::is_halted),
+            "a command while a relay is halted",
+        )
     }
 
     fn emit(&mut self, shape: Shape, label: Label, aggregate: Aggregate, route: Route) {
@@ -248,9 +276,9 @@ impl Model {
         self.events.insert(id, event);
     }
 
-    fn change_rows(&mut self, action: RowAction, label: Label) -> Option<()> {
-        let has_row = self.events.get(&EventId(label, 0))?.has_row;
-        (has_row || action == RowAction::Cancel).then_some(())?;
+    fn change_rows(&mut self, action: RowAction, label: Label) -> Accepted {
+        let has_row = self.events.get(&EventId(label, 0)).ok_or(Refusal::Impossible)?.has_row;
+        possible(has_row || action == RowAction::Cancel)?;
         self.touched.insert(label);
         if action == RowAction::Cancel {
             self.cancel(EventId(label, 0));
@@ -262,7 +290,7 @@ impl Model {
                 RowAction::Cancel => {}
             }
         }
-        Some(())
+        Ok(())
     }
 
     fn cancel_timer(&mut self, aggregate: Aggregate, route: Route) {
@@ -294,24 +322,19 @@ impl Model {
         }
     }
 
-    fn change_database(&mut self, action: DatabaseAction) -> Option<()> {
+    fn change_database(&mut self, action: DatabaseAction) -> Accepted {
         match action {
             DatabaseAction::FallDue => {
                 for event in self.events.values_mut().filter(|event| event.is_timed() && !event.is_due) {
                     event.is_due = true;
                     self.touched.insert(event.id.0);
                 }
-                // A request to send an event would race with its due time.
-                let has_requests = self.relays.iter().any(|relay| !relay.requests.is_empty());
-                return (!self.touched.is_empty() && !has_requests).then_some(());
+                return possible(!self.touched.is_empty());
             }
             DatabaseAction::Prune => return self.prune(),
             DatabaseAction::Vacuum | DatabaseAction::Alter => {}
             DatabaseAction::Crash => {
                 for relay in &mut self.relays {
-                    for item in &mut relay.items {
-                        item.is_acknowledged &= item.state == State::Skipped;
-                    }
                     if relay.process == Process::Running {
                         relay.disconnect(Process::Stopped);
                         relay.connect(&self.events)?;
@@ -321,8 +344,7 @@ impl Model {
             DatabaseAction::Switch => {
                 // After a restore, the manual requires further steps for a switch to the WAL.
                 let is_wal = self.setup.source == Source::Wal;
-                (self.relays.iter().all(Relay::is_caught_up) && (is_wal || !self.was_restored))
-                    .then_some(())?;
+                possible(self.relays.iter().all(Relay::is_caught_up) && (is_wal || !self.was_restored))?;
                 self.setup.source = if is_wal { Source::Polling } else { Source::Wal };
             }
             DatabaseAction::Restore => {
@@ -334,13 +356,13 @@ impl Model {
             }
         }
         self.touched = self.labels().into_iter().collect();
-        Some(())
+        Ok(())
     }
 
-    fn change_queue(&mut self, action: QueueAction, name: RelayName, route: Route) -> Option<()> {
+    fn change_queue(&mut self, action: QueueAction, name: RelayName, route: Route) -> Accepted {
         let relay = &mut self.relays[name as usize];
         // A halted relay would be neither halted nor able to continue.
-        (!relay.is_halted() || !relay.full.contains(&route)).then_some(())?;
+        determined(!relay.is_halted() || !relay.full.contains(&route), "binding a full queue during a halt")?;
         let is_changed = match action {
             QueueAction::Bind => relay.unbound.remove(&route),
             QueueAction::Unbind => relay.unbound.insert(route),
@@ -349,27 +371,32 @@ impl Model {
         };
         self.touched =
             self.events.values().filter(|event| event.route == route).map(|event| event.id.0).collect();
-        is_changed.then_some(())
+        possible(is_changed)
     }
 
-    fn change_relay(&mut self, action: RelayAction, name: RelayName) -> Option<()> {
+    fn change_relay(&mut self, action: RelayAction, name: RelayName) -> Accepted {
         self.touched = self.labels().into_iter().collect();
         let relay = &mut self.relays[name as usize];
         match (action, relay.process) {
             (RelayAction::Kill | RelayAction::Stop, Process::Running) => relay.disconnect(Process::Stopped),
             (RelayAction::Start, Process::Stopped) => relay.connect(&self.events)?,
+            (RelayAction::Takeover, Process::Running) => {
+                relay.disconnect(Process::Stopped);
+                relay.connect(&self.events)?;
+            }
             (RelayAction::LoseSlot, Process::Running | Process::Stopped) => {
                 relay.disconnect(Process::Lost);
-                // A discard survives the slot. Other requests and replays survive only with polling.
-                relay.requests.iter().all(|request| request.command == Command::Discard).then_some(())?;
+                let is_wal = self.setup.source == Source::Wal;
                 for item in relay.items.iter_mut().filter(|item| item.state == State::Unread) {
-                    (!item.is_replay).then_some(())?;
-                    item.state = State::Missed;
+                    // These survive only with polling, and only if the recovery keeps their captured rows.
+                    determined(!item.is_replay, "losing the slot with an unread replay")?;
+                    determined(is_wal || !item.is_discarded, "losing the trigger with a discarded follower")?;
+                    (item.state, item.is_discarded) = (State::Missed, false);
                 }
             }
             (RelayAction::Recover, Process::Lost) => self.recover(name)?,
             (RelayAction::Forget, Process::Lost) => {
-                (self.setup.source == Source::Wal && relay.requests.is_empty()).then_some(())?;
+                possible(self.setup.source == Source::Wal)?;
                 // The command deletes the undelivered stored events, so only their outbox rows remain.
                 // Discarded and cancelled events keep their state.
                 for item in &mut relay.items {
@@ -380,17 +407,20 @@ impl Model {
                     // Without its record, an event that was sent early is scheduled again or counts as cancelled.
                     let event = &self.events[&item.event];
                     let needs_record = event.is_timed() && (!event.is_due || event.is_cancelled);
-                    (item.state != State::Delivered || !needs_record).then_some(())?;
+                    determined(
+                        item.state != State::Delivered || !needs_record,
+                        "forgetting an event that was sent early",
+                    )?;
                 }
                 self.recover(name)?;
             }
             (RelayAction::AutoRecover, Process::Lost) => {
                 // The manual leaves these cases to an operator.
-                (!self.setup.has(Feature::Filter) && self.events.len() < 100).then_some(())?;
+                possible(!self.setup.has(Feature::Filter) && self.events.len() < 100)?;
                 self.recover(name)?;
             }
             (RelayAction::Dismiss, Process::Lost) | (RelayAction::Advance, Process::Stopped) => {
-                (self.setup.source == Source::Wal && relay.requests.is_empty()).then_some(())?;
+                possible(self.setup.source == Source::Wal)?;
                 for item in &mut relay.items {
                     if matches!(item.state, State::Unread | State::Missed) {
                         item.state = if item.is_replay { State::Cancelled } else { State::Skipped };
@@ -400,13 +430,13 @@ impl Model {
                 (relay.process, relay.has_skipped) = (Process::Running, true);
             }
             (RelayAction::CancelReplays, Process::Running | Process::Stopped) => self.cancel_replays(name),
-            _ => return None,
+            _ => return Err(Refusal::Impossible),
         }
-        Some(())
+        Ok(())
     }
 
     /// Sends the missed events from their rows. Any other row may be read again too.
-    fn recover(&mut self, name: RelayName) -> Option<()> {
+    fn recover(&mut self, name: RelayName) -> Accepted {
         let relay = &mut self.relays[name as usize];
         for item in relay.items.iter_mut().filter(|item| !item.is_replay) {
             let event = &self.events[&item.event];
@@ -414,13 +444,15 @@ impl Model {
             match item.state {
                 // With polling, the result depends on whether the trigger had captured the row before it changed.
                 State::Missed if !event.has_row || item.is_malformed != event.is_malformed => {
-                    (self.setup.source == Source::Wal).then_some(())?;
+                    determined(self.setup.source == Source::Wal, "recovering a changed row with polling")?;
                     item.state = if event.has_row { State::Unread } else { State::Skipped };
                     (item.is_malformed, item.is_acknowledged) = (event.is_malformed, !event.has_row);
                 }
                 State::Missed => item.state = State::Unread,
                 // The row may be read, and would then be stored.
-                State::Skipped if event.has_row && (event.is_timed() || event.is_malformed) => return None,
+                State::Skipped if event.has_row && (event.is_timed() || event.is_malformed) => {
+                    return Err(Refusal::Undetermined("recovering a skipped row that would be stored"));
+                }
                 // A recovery applies `outbox.only` to the current values.
                 State::Filtered if !event.is_filtered && event.has_row => item.state = State::Skipped,
                 _ => {}
@@ -432,17 +464,16 @@ impl Model {
         let states = |relay: &Relay| relay.items.iter().map(|item| item.state).collect::<Vec<_>>();
         let before = states(relay);
         relay.settle(&self.setup, &self.events)?;
-        // The recovery's session may end before it has recorded a delivery.
-        relay.repeats.extend(relay.sent.iter().map(|(message, _)| *message));
         // Captured events can stay ahead of the rows that are read again, and a duplicate would then be stored behind them.
         let is_blocked = |item: &Item| {
             item.key.is_some()
                 && relay.items.iter().any(|other| other.key == item.key && other.state.is_undelivered())
         };
-        (self.setup.source == Source::Wal || !repeated.into_iter().any(|at| is_blocked(&relay.items[at])))
-            .then_some(())?;
+        let is_free =
+            self.setup.source == Source::Wal || !repeated.into_iter().any(|at| is_blocked(&relay.items[at]));
+        determined(is_free, "a recovered duplicate behind a captured event")?;
         // `recover` does not end until the broker has accepted its events, because it spills nothing.
         let is_rejected = |(before, after)| before == State::Unread && after == State::Spilled;
-        (relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected)).then_some(())
+        possible(relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected))
     }
 }

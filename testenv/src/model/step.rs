@@ -161,6 +161,8 @@ words! {
         Kill = "kill",
         Stop = "stop",
         Start = "start",
+        /// Starts a standby relay, and kills the active one.
+        Takeover = "takeover",
         /// Kills the relay and drops its slot, or disables its polling trigger.
         LoseSlot = "lose-slot",
         /// `recover`. This and the next four actions also start the relay.

@@ -99,7 +99,11 @@ async fn explore(runners: Vec<Runner>, arguments: &Arguments) -> Result<usize> {
     };
     try_join_all(runners.into_iter().map(work)).await?;
     let (pairs, sequences, failures) = (pairs.into_inner(), sequences.get(), failures.get());
-    println!("{pairs}\n{} of {sequences} sequences passed with --seed {seed}", sequences - failures);
+    println!("{pairs}\nSteps that were left out because they have several correct results:");
+    for (case, steps) in generator.borrow().undetermined() {
+        println!("{steps:>9}  {case}");
+    }
+    println!("{} of {sequences} sequences passed with --seed {seed}", sequences - failures);
     Ok(failures)
 }
 

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::relay::{Destination, QueuedRequest};
+use super::refusal::{Accepted, Refusal, determined, possible};
+use super::relay::Destination;
 use super::{Event, EventId, Item, Model, Process, Relay, Wait};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Feature, RelayName, Replay, Request, Selector};
 use crate::source::Source;
 
 impl Model {
-    pub(super) fn request(&mut self, request: Request, name: RelayName, selector: Selector) -> Option<()> {
+    pub(super) fn request(&mut self, request: Request, name: RelayName, selector: Selector) -> Accepted {
         let command = match request {
             Request::Retry | Request::Remap => Command::Retry,
             Request::Park => Command::Park,
@@ -23,18 +24,14 @@ impl Model {
         self.report.counts.push(("/events", selected.len()));
         if command == Command::Cancel {
             self.report.counts.push(("/cancelled", selected.len()));
-            // The relay may be sending a due event, and only its acknowledgement shows that it has stopped.
-            let has_due = selected.iter().any(|&at| self.events[&relay.items[at].event].is_due);
-            self.report.fails = Some(has_due && relay.process == Process::Running && !relay.is_caught_up());
             relay.execute(command, &selected);
             for &at in &selected {
                 relay.items[at].is_withdrawn = true;
             }
-            return relay.requests.is_empty().then_some(());
+            return Ok(());
         }
-        (relay.process != Process::Lost).then_some(())?;
         if selected.is_empty() {
-            return Some(());
+            return Ok(());
         }
         if request == Request::Remap {
             let keys: BTreeSet<_> = selected.iter().filter_map(|&at| relay.items[at].key).collect();
@@ -47,19 +44,11 @@ impl Model {
                 // A copy for another destination is not rebuilt.
                 item.is_malformed &= event.is_malformed || item.destination != Destination::Configured;
                 // Without its row, a message loses what only the row knew.
-                event.has_row.then_some(())?;
+                determined(event.has_row, "remapping an event without its row")?;
             }
         }
-        if relay.process == Process::Stopped {
-            // The relay may send a due copy before it reads the request, and an unroutable copy is then dropped instead of
-            // being quarantined.
-            let is_racing = |item: &Item| {
-                item.is_replay && item.state == State::Scheduled && self.events[&item.event].is_due
-            };
-            (!selected.iter().any(|&at| is_racing(&relay.items[at]))).then_some(())?;
-            (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
-            relay.requests.push(QueuedRequest { command, items: selected });
-            return Some(());
+        if command == Command::Discard && matches!(selector, Selector::All | Selector::Aggregate(_)) {
+            relay.discard_followers(&self.setup, &selected)?;
         }
         let before = relay.items.clone();
         relay.execute(command, &selected);
@@ -85,11 +74,11 @@ impl Model {
                 count(&[State::Quarantined]),
             ));
         }
-        Some(())
+        Ok(())
     }
 
     /// The indexes of the items that match `selector` and to whose state `command` applies.
-    fn select_stored(&self, command: Command, name: RelayName, selector: Selector) -> Option<Vec<usize>> {
+    fn select_stored(&self, command: Command, name: RelayName, selector: Selector) -> Accepted<Vec<usize>> {
         let items = &self.relay(name).items;
         let listed = |label, skipped| {
             let is_listed =
@@ -97,13 +86,14 @@ impl Model {
             (0..items.len())
                 .filter(|&at| items[at].event == EventId(label, 0) && is_listed(&items[at]))
                 .nth(skipped)
+                .ok_or(Refusal::Impossible)
         };
         let position = match selector {
             Selector::Position(label) => Some(listed(label, 0)?),
             Selector::SecondPosition(label) => Some(listed(label, 1)?),
             _ => None,
         };
-        self.is_selectable(selector).then_some(())?;
+        possible(self.is_selectable(selector))?;
         let sends_scheduled =
             command == Command::Retry && (position.is_some() || matches!(selector, Selector::Id(_)));
         let is_selected = |&at: &usize| {
@@ -118,7 +108,7 @@ impl Model {
             is_match
                 && (item.state.after(command).is_some() || sends_scheduled && item.state == State::Scheduled)
         };
-        Some((0..items.len()).filter(is_selected).collect())
+        Ok((0..items.len()).filter(is_selected).collect())
     }
 
     fn is_selectable(&self, selector: Selector) -> bool {
@@ -129,8 +119,8 @@ impl Model {
         }
     }
 
-    pub(super) fn replay(&mut self, mode: Replay, name: RelayName, selector: Selector) -> Option<()> {
-        (self.is_selectable(selector) && self.relay(name).process != Process::Lost).then_some(())?;
+    pub(super) fn replay(&mut self, mode: Replay, name: RelayName, selector: Selector) -> Accepted {
+        possible(self.is_selectable(selector) && self.relay(name).process != Process::Lost)?;
         let destination = match mode {
             Replay::ToQueue => Destination::Queue,
             Replay::ToExchange => Destination::Audit,
@@ -156,7 +146,7 @@ impl Model {
         self.report.warning = (discarded > 0).then_some("discard");
         let is_paced = matches!(mode, Replay::DuringUpdate | Replay::DuringVacuum);
         if rows.is_empty() {
-            return (!is_paced).then_some(());
+            return possible(!is_paced);
         }
         let first = relay.items.len();
         for event in
@@ -174,7 +164,7 @@ impl Model {
             // The result may stay unknown while an unrelated event holds the position back.
             (self.report.wait, self.report.fails) =
                 if unfinished { (Wait::Briefly, Some(true)) } else { (Wait::No, Some(false)) };
-            return (!is_paced).then_some(());
+            return possible(!is_paced);
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
         self.report.counts.extend([("/parked", parked), ("/unrouted", unrouted)]);
@@ -182,9 +172,9 @@ impl Model {
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
         self.report.fails = Some(parked + unrouted > 0);
         if is_paced {
-            (2..100).contains(&rows.len()).then_some(())?;
+            possible((2..100).contains(&rows.len()))?;
         }
-        Some(())
+        Ok(())
     }
 
     pub(super) fn cancel_replays(&mut self, name: RelayName) {
@@ -198,8 +188,8 @@ impl Model {
         }
     }
 
-    pub(super) fn erase(&mut self, selector: Selector) -> Option<()> {
-        self.is_selectable(selector).then_some(())?;
+    pub(super) fn erase(&mut self, selector: Selector) -> Accepted {
+        possible(self.is_selectable(selector))?;
         let mut erased = BTreeSet::new();
         let mut rows = 0;
         for event in self.events.values_mut().filter(|event| is_match(event, selector)) {
@@ -210,7 +200,6 @@ impl Model {
         self.report.counts.push(("/rows/outbox", rows));
         let is_wal = self.setup.source == Source::Wal;
         for relay in &mut self.relays {
-            relay.requests.is_empty().then_some(())?;
             // A relay without a slot can publish nothing but the rows of the outbox.
             let is_passed = relay.is_caught_up() || is_wal && relay.process == Process::Lost;
             if !is_passed {
@@ -228,11 +217,11 @@ impl Model {
                 }
             }
         }
-        Some(())
+        Ok(())
     }
 
-    pub(super) fn prune(&mut self) -> Option<()> {
-        self.relays.iter().all(Relay::is_caught_up).then_some(())?;
+    pub(super) fn prune(&mut self) -> Accepted {
+        determined(self.relays.iter().all(Relay::is_caught_up), "pruning while a relay is behind")?;
         let items = self.relays.iter().flat_map(|relay| &relay.items);
         let kept: BTreeSet<_> = items.filter(|item| item.state.keeps_row()).map(|item| item.event).collect();
         let mut rows = 0;
@@ -242,7 +231,7 @@ impl Model {
             rows += usize::from(!event.has_row);
         }
         self.report.counts.push(("/0/rows", rows));
-        Some(())
+        Ok(())
     }
 }
 

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::refusal::{Accepted, determined};
 use super::{Event, EventId, Events};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Aggregate, Feature, Reason, Route, Scope, Setup};
+use crate::source::Source;
 
 /// Where a copy is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +44,8 @@ pub(in crate::model) struct Item {
     pub(super) was_delivered: bool,
     /// An operator has cancelled it, for this relay only.
     pub(super) is_withdrawn: bool,
+    /// An operator has discarded its aggregate before the relay has read it.
+    pub(super) is_discarded: bool,
 }
 
 impl Item {
@@ -79,13 +83,6 @@ pub(in crate::model) enum Process {
     Lost,
 }
 
-/// A request that waits for a stopped relay.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct QueuedRequest {
-    pub(super) command: Command,
-    pub(super) items: Vec<usize>,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     Confirm,
@@ -101,7 +98,8 @@ pub(in crate::model) struct Relay {
     pub(in crate::model) items: Vec<Item>,
     pub(super) unbound: BTreeSet<Route>,
     pub(in crate::model) full: BTreeSet<Route>,
-    pub(super) requests: Vec<QueuedRequest>,
+    /// The aggregates that were discarded as a whole by a decision that the relay has not acknowledged.
+    discarded: BTreeSet<OrderKey>,
     /// The messages that the last step must deliver, in order within each key.
     pub(in crate::model) sent: Vec<(Message, Option<OrderKey>)>,
     /// The messages that the last step may deliver again.
@@ -119,7 +117,7 @@ impl Relay {
             items: Vec::new(),
             unbound: BTreeSet::new(),
             full: BTreeSet::new(),
-            requests: Vec::new(),
+            discarded: BTreeSet::new(),
             sent: Vec::new(),
             repeats: BTreeSet::new(),
             has_hidden_work: false,
@@ -157,6 +155,7 @@ impl Relay {
             is_halting: false,
             was_delivered: false,
             is_withdrawn: false,
+            is_discarded: false,
         };
         item.reset(setup, event);
         self.items.push(item);
@@ -174,7 +173,7 @@ impl Relay {
     ///
     /// The manual does not say which of them it does send. The result is therefore known only if each such duplicate
     /// would be delivered at once instead of being stored or rejected.
-    pub(super) fn connect(&mut self, events: &Events) -> Option<()> {
+    pub(super) fn connect(&mut self, events: &Events) -> Accepted {
         self.process = Process::Running;
         let is_blocking = |item: &&Item| item.state.is_undelivered() && item.state != State::Outstanding;
         let blocked: BTreeSet<_> =
@@ -182,14 +181,27 @@ impl Relay {
         for item in self.items.iter().filter(|item| item.may_be_repeated()) {
             let event = &events[&item.event];
             let is_free = item.key.is_none_or(|key| !blocked.contains(&key));
-            (is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm).then_some(())?;
+            let is_sent = is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm;
+            determined(is_sent, "a possible duplicate that would be stored or rejected")?;
             self.repeats.insert(message(item, event));
             self.has_hidden_work = true;
         }
-        Some(())
+        Ok(())
     }
 
-    /// Applies a request to the items that were selected when it was made.
+    /// Marks the unread events of the selected items' aggregates, which a discard of those aggregates includes.
+    pub(super) fn discard_followers(&mut self, setup: &Setup, selected: &[usize]) -> Accepted {
+        let keys: BTreeSet<_> = selected.iter().filter_map(|&at| self.items[at].key).collect();
+        for item in self.items.iter_mut().filter(|item| item.key.is_some_and(|key| keys.contains(&key))) {
+            item.is_discarded |= item.state == State::Unread;
+            let may_be_captured = setup.source == Source::Polling && item.state == State::Missed;
+            determined(!may_be_captured, "losing the trigger with a discarded follower")?;
+        }
+        self.discarded.extend(keys);
+        Ok(())
+    }
+
+    /// Applies a decision to the selected items.
     pub(super) fn execute(&mut self, command: Command, items: &[usize]) {
         let keys: BTreeSet<_> = items.iter().filter_map(|&at| self.items[at].key).collect();
         let is_for_aggregates = matches!(command, Command::Retry | Command::Park);
@@ -204,23 +216,25 @@ impl Relay {
         }
     }
 
-    /// Does everything that the relay can do without a further step. Returns `None` if the result depends on timing.
-    pub(super) fn settle(&mut self, setup: &Setup, events: &Events) -> Option<()> {
-        (self.are_requests_determined() && !self.has_late_cancellation(events)).then_some(())?;
+    /// Does everything that the relay can do without a further step.
+    pub(super) fn settle(&mut self, setup: &Setup, events: &Events) -> Accepted {
+        determined(
+            !self.has_late_cancellation(events),
+            "a cancellation by the application after the due time",
+        )?;
         if self.process != Process::Running {
-            return Some(());
+            return Ok(());
         }
-        // At startup, the relay resumes its retries before it reads the pending requests.
-        let is_racing = |item: &Item| {
-            item.state == State::Retrying && self.answer(item, &events[&item.event]) != Answer::Reject
-        };
-        (self.requests.is_empty() || !self.items.iter().any(is_racing)).then_some(())?;
-        for request in std::mem::take(&mut self.requests) {
-            self.execute(request.command, &request.items);
-            self.has_hidden_work = true;
-        }
+        determined(
+            !self.has_racing_follower(events),
+            "a new event that fails while its aggregate leaves the quarantine",
+        )?;
         for item in self.items.iter_mut().filter(|item| item.state == State::Unread) {
-            item.state = if events[&item.event].is_timed() { State::Scheduled } else { State::Outstanding };
+            item.state = match item.is_discarded {
+                true => State::Discarded,
+                false if events[&item.event].is_timed() => State::Scheduled,
+                false => State::Outstanding,
+            };
         }
         let is_unrouted = |item: &Item| self.answer(item, &events[&item.event]) == Answer::Return;
         if !self.items.iter().any(|item| item.is_halting && is_unrouted(item)) {
@@ -228,20 +242,29 @@ impl Relay {
         }
         if self.is_caught_up() {
             self.items.iter_mut().for_each(|item| item.is_acknowledged = true);
+            self.discarded.clear();
         }
-        (self.is_caught_up() || !self.has_hidden_work).then_some(())
+        determined(
+            self.is_caught_up() || !self.has_hidden_work,
+            "work that only an acknowledgement would show",
+        )
     }
 
-    /// A relay that starts reads on while it retries, so later requests and events of the same aggregate would race.
-    fn are_requests_determined(&self) -> bool {
-        let items = self.requests.iter().flat_map(|request| &request.items);
-        let keys: BTreeSet<_> = items.filter_map(|&at| self.items[at].key).collect();
-        let is_follower = |item: &Item| {
-            matches!(item.state, State::Unread | State::Missed)
-                && item.key.is_some_and(|key| keys.contains(&key))
-        };
-        self.requests.iter().rev().skip(1).all(|request| request.command == Command::Discard)
-            && !self.items.iter().any(is_follower)
+    /// A relay that starts reads on while it retries. An unread event of an aggregate that is leaving the quarantine is
+    /// sent either from the table or from memory, which matters if it is rejected or is a replayed copy that fails.
+    fn has_racing_follower(&self, events: &Events) -> bool {
+        let answer = |item: &Item| self.answer(item, &events[&item.event]);
+        let retrying = || self.items.iter().filter(|item| item.state == State::Retrying);
+        let mut leaving: BTreeSet<_> =
+            retrying().filter_map(|item| item.key).chain(self.discarded.iter().copied()).collect();
+        for key in retrying().filter(|item| answer(item) == Answer::Reject).filter_map(|item| item.key) {
+            leaving.remove(&key);
+        }
+        self.items.iter().filter(|item| item.state == State::Unread && !item.is_discarded).any(|item| {
+            let fails = item.is_malformed || answer(item) == Answer::Return;
+            item.key.is_some_and(|key| leaving.contains(&key))
+                && (answer(item) == Answer::Reject || item.is_replay && fails)
+        })
     }
 
     /// Whether the application has cancelled an event after its due time, and the relay has yet to send it or a copy.
@@ -251,7 +274,7 @@ impl Relay {
     }
 
     /// Publishes each item that no earlier item of its aggregate blocks.
-    fn publish(&mut self, setup: &Setup, events: &Events) -> Option<()> {
+    fn publish(&mut self, setup: &Setup, events: &Events) -> Accepted {
         // The state of the first undelivered item of each aggregate.
         let mut heads = BTreeMap::new();
         let mut attempted = BTreeSet::new();
@@ -273,7 +296,7 @@ impl Relay {
             self.items[at] = item;
         }
         // Whether another aggregate is published before the relay halts is a race.
-        (!self.is_halted() || attempted.len() == 1).then_some(())
+        determined(!self.is_halted() || attempted.len() == 1, "another aggregate while the relay halts")
     }
 
     fn attempt(&mut self, setup: &Setup, item: &mut Item, event: &Event) {
