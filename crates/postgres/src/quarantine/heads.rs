@@ -69,7 +69,7 @@ impl Transaction<'_> {
         let ordered: Vec<_> = ordered
             .filter_map(|stored| Some((AggregateHash::of(stored.aggregate.as_ref()?), stored)))
             .collect();
-        if ordered.is_empty() {
+        if ordered.is_empty() || !self.owner.follows_decisions {
             return Ok(Vec::new());
         }
         // With stale statistics, the planner would read all rows of an aggregate to find the first.

@@ -12,10 +12,11 @@ use crate::sql::position;
 use crate::sql::state::RowState::{Delivered, Parked, Released};
 use crate::sql::text::{Sql, sql};
 
-/// Marks the row at position ($2, $3) as delivered. A confirm overrides a decision that came after the row was read.
+/// Marks the row at position ($2, $3) as delivered. If $4 is true, this overrides a decision that came after
+/// the row was read.
 static DELIVERED: Sql = sql! {"
 update postrider.quarantine set state = {Delivered}, changed_at = now()
-where slot = $1 and commit_lsn = $2 and index = $3 and state <> {Delivered}"};
+where slot = $1 and commit_lsn = $2 and index = $3 and (state = {Released} or $4 and state <> {Delivered})"};
 
 /// Parks the remaining released rows of aggregate $2.
 static PARK_FOLLOWERS: Sql = sql! {"
@@ -25,7 +26,8 @@ where slot = $1 and aggregate_key = $2 and state = {Released} and scope = 'key'"
 impl Transaction<'_> {
     /// Marks confirmed rows as delivered.
     pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<TaskOutput, Error> {
-        let rows = self.for_each(&DELIVERED, positions, &[]).await?;
+        let rows =
+            self.for_each(&DELIVERED, positions, &[(&self.owner.follows_decisions, Type::BOOL)]).await?;
         Ok(TaskOutput::Changed { rows, aggregates: self.unblocked_aggregates(&[], positions).await? })
     }
 

@@ -57,6 +57,13 @@ select k from unnest($2) k left join lateral (
   limit 1) later on true
 where later.found is null"};
 
+/// Those of the aggregates $2 that have no released row. Rows after a request stay released, so the first does not tell.
+static NOT_RELEASED: Sql = sql! {"
+select k from unnest($2) k left join lateral (
+  select true as found from postrider.quarantine
+  where slot = $1 and aggregate_key = k and state = {Released} and scope = 'key' limit 1) released on true
+where released.found is null"};
+
 /// A request's change of state.
 #[derive(Clone, Copy)]
 struct Change<'a> {
@@ -109,8 +116,8 @@ impl Transaction<'_> {
         let change = Change { request, arrival, from: States(&[Released]), to: Parked };
         let rows = self.change_state(change, &self.named_aggregates(change).await?).await?;
         let heads = self.heads(&request.aggregates, &request.positions).await?;
-        let aggregates =
-            heads.iter().filter(|head| head.is_released() != Some(true)).map(|head| head.key).collect();
+        let keys: Vec<_> = heads.iter().map(|head| head.key).collect();
+        let aggregates = self.keys(&NOT_RELEASED, &[(&bytes_of(&keys), Type::BYTEA_ARRAY)]).await?;
         Ok(TaskOutput::Changed { rows, aggregates })
     }
 
