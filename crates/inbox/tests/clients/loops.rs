@@ -49,7 +49,7 @@ pub(crate) struct Subject {
     pub(crate) mode: Mode,
 }
 
-enum Driver {
+pub(crate) enum Driver {
     Process(Program),
     Task(RustDriver),
 }
@@ -59,7 +59,7 @@ pub(crate) struct Consumer {
     // The links are dropped first, so that the servers hear nothing from the Rust driver's destructors.
     pub(crate) database: Link,
     pub(crate) broker: Link,
-    driver: Driver,
+    pub(crate) driver: Driver,
     _pooler: Option<Pooler>,
 }
 
