@@ -201,9 +201,7 @@ export class Attempts<T> {
     }
     // A function cannot override a role's default_transaction_read_only.
     const isReadOnly = sqlstate(error) === '25006';
-    // An inbox that can defer messages has the guard.
-    this.avoidOneCall =
-      oneCall && (isReadOnly || (!this.defers && this.calls.isMissing('inbox_guard', error)));
+    this.avoidOneCall = oneCall && (isReadOnly || this.calls.isMissing('inbox_guard', error));
     return this.avoidOneCall;
   }
 
