@@ -125,14 +125,12 @@ async fn refuse_queue(source: Source) -> Result<()> {
     let holder = match source {
         Source::Wal => {
             let mut relay = env.start_relay().await?;
+            relay.wait_ready(LIMIT).await?;
             env.execute(
-                "create function forget() returns trigger language plpgsql
-                   as $$ begin new.delivered_lsn := new.acknowledged_lsn; return new; end $$;
-                 create trigger forget before update on postrider.relay for each row execute function forget();
-                 update postrider.relay set slot = slot",
+                "alter function postrider.stored_position rename to hidden_position;
+                 create function postrider.stored_position(text) returns pg_lsn return null::pg_lsn",
             )
             .await?;
-            relay.wait_ready(LIMIT).await?;
             Some(relay)
         }
         Source::Polling => {
