@@ -70,7 +70,14 @@ impl Broker {
     /// Closes the connection. On success the broker has read everything that was sent.
     pub(super) async fn close(self) -> Result<()> {
         with_timeout("close the channel", self.channel.close()).await?;
-        with_timeout("close the connection", self.connection.close()).await
+        // The channel's answer is the proof. amqprs can end its tasks before it passes on the connection's answer.
+        let closed = async {
+            match self.connection.close().await {
+                Err(amqprs::error::Error::InternalChannelError(_)) => Ok(()),
+                result => result,
+            }
+        };
+        with_timeout("close the connection", closed).await
     }
 }
 
