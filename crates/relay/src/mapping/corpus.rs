@@ -140,6 +140,7 @@ fn transcript(recording: &[u8], settings: Settings) -> String {
                     Item::Ignored(ignored) => format!("ignored {}", ignored.as_str()),
                     Item::Description | Item::OtherTable(_) => description(&decoded),
                     Item::ColumnsLost(columns) => format!("{} without {columns:?}", description(&decoded)),
+                    Item::Decision(decision) => format!("{decision:?}"),
                 }
             }
         };
