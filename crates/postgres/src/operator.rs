@@ -15,5 +15,6 @@ pub(crate) mod requests;
 pub(crate) mod retire;
 pub(crate) mod scheduled;
 pub(crate) mod skipped;
+mod spellings;
 pub(crate) mod stored_events;
 pub(crate) mod table_sample;

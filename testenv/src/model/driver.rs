@@ -196,7 +196,7 @@ impl<'a> Driver<'a> {
                     if Instant::now() < end
                         && format!("{error:#}").contains("did not deliver all events within") =>
                 {
-                    sleep(RETRY_MAX).await
+                    sleep(RETRY_MAX).await;
                 }
                 result => return result,
             }

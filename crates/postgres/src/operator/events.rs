@@ -6,6 +6,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::operator::spellings::canonical_uuid;
 use crate::source::backfill::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source::backfill::{frames, order};
 use crate::sql::quote::{comma_list, literal};
@@ -46,26 +47,6 @@ impl OutboxRow {
         let frames = [frames::relation(1, &names, &vec![TEXT; columns.len()]), frames::insert(1, &cells)];
         Self { frames, id: None, time_us: None }
     }
-}
-
-/// The form in which PostgreSQL prints the UUID, if `text` is one.
-pub(crate) fn canonical_uuid(text: &str) -> Option<String> {
-    let digits = text.replace(['{', '-', '}'], "").to_ascii_lowercase();
-    let is_uuid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_uuid.then(|| [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-"))
-}
-
-/// The ids as they were given, and those that are UUIDs also as PostgreSQL prints them.
-pub(super) fn id_spellings(ids: &[String]) -> Vec<String> {
-    ids.iter().cloned().chain(ids.iter().filter_map(|id| canonical_uuid(id))).collect()
-}
-
-/// Each name under which the events of these aggregates can be stored.
-pub(super) fn aggregate_spellings(keys: &[AggregateKey]) -> impl Iterator<Item = AggregateKey> {
-    keys.iter().flat_map(AggregateKey::readings).flat_map(|key| {
-        let (kind, id) = key.parts();
-        canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
-    })
 }
 
 /// An SQL condition that holds if a part of the event is one of `values`. A UUID or integer column is compared as

@@ -5,9 +5,10 @@ use postrider_relay::{AggregateKey, Position};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::events::{EventFilter, aggregate_spellings, id_spellings, unix_us};
+use super::events::{EventFilter, unix_us};
 use super::filter::{Condition, Filter};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
+use super::spellings::{aggregate_spellings, id_spellings};
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
@@ -30,6 +31,7 @@ const IS_CANCELLED_LATE: &str = "(
 /// A row of the quarantine table.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each field is an independent fact about the row")]
 pub struct StoredEvent {
     /// The state is `cancelled` as soon as a cancellation applies.
     pub event: ParkedEvent,

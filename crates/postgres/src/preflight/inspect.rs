@@ -13,7 +13,6 @@ use crate::connect::admin::{Admin, HAS_ACKNOWLEDGEMENTS};
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::coverage::poller::PollerFacts;
 use crate::preflight::coverage::{Coverage, cache};
-use crate::preflight::relay_row;
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::sql::checkpoint::Checkpoint;
 use crate::sql::position::{lsn, lsn_or_zero};
@@ -261,11 +260,11 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
 }
 
 /// Builds the query. `recorded` says whether `postrider.relay` exists. WAL functions are called only if
-/// the server can decode the WAL.
+/// the server can decode the WAL. `stored_lsn` is an SQL expression for the position that the relay last stored.
 ///
 /// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
 /// plans every execution, which takes four times as long as running it.
-pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> String {
+pub(crate) fn statement(admin: &Admin, recorded: bool, stored_lsn: &str, target: &RelayTarget) -> String {
     let version = admin.version();
     let (written, inserted, file) = if admin.0.logical {
         ("pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_walfile_name(pg_current_wal_lsn())")
@@ -290,7 +289,7 @@ pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> 
     } else {
         "false"
     };
-    let record = record_fields(admin, recorded, &slot, &publication);
+    let record = record_fields(version, recorded, stored_lsn, &slot, &publication);
     format!(
         "
 select jsonb_build_object(
@@ -366,17 +365,16 @@ select jsonb_build_object(
 }
 
 /// The value of the key `record`, followed by the other keys that depend on `postrider.relay`.
-fn record_fields(admin: &Admin, recorded: bool, slot: &str, publication: &str) -> String {
+fn record_fields(version: u32, recorded: bool, stored_lsn: &str, slot: &str, publication: &str) -> String {
     if recorded {
         format!(
             "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
-      'stored_lsn', {},
+      'stored_lsn', {stored_lsn},
       'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
     from postrider.relay r where r.slot = {slot}), 'schema', true,
   'has_coverage', to_regproc('postrider.delivered_below') is not null,
   'coverage_version', {}",
-            relay_row::acknowledged(admin),
-            cache::version_expression(admin.version(), slot, publication)
+            cache::version_expression(version, slot, publication)
         )
     } else {
         "null, 'schema', false".to_owned()

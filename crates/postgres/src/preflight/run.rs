@@ -98,7 +98,7 @@ impl Admin {
         match self.inspect_prepared(target).await {
             // If `postrider.relay` is missing, everything else can still be reported.
             Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-                let text = inspect::statement(self, false, target);
+                let text = inspect::statement(self, false, "null", target);
                 self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await
             }
             result => result,
@@ -201,7 +201,7 @@ impl Admin {
     }
 
     async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let text = inspect::statement(self, true, target);
+        let text = inspect::statement(self, true, &relay_row::acknowledged(self), target);
         if self.0.client.pooled {
             return self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await;
         }

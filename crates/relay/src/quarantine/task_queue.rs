@@ -112,7 +112,7 @@ impl TaskQueue {
                 self.items.push_front(item);
             }
             Item::Row(_) | Item::AutoRetry | Item::Request(..) | Item::Refresh(..) => {
-                self.items.push_back(item)
+                self.items.push_back(item);
             }
         }
     }

@@ -6,7 +6,6 @@
 
 mod behaviour;
 mod broker;
-mod decisions;
 mod faults;
 mod fuzz;
 mod operator;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use postrider_relay::Position;
 use postrider_relay::quarantine::task::RequestRow;
 
-use crate::decisions::Action;
 use crate::faults::Faults;
 use crate::oracle::Oracle;
+use crate::table::decisions::Action;
 use crate::table::{State, Table};
 use crate::wal::{Command, Event, REPLAYED, Wal};
 

@@ -112,7 +112,9 @@ impl Quarantine {
         for at in awaited.into_iter().filter(|at| !self.table.database.decisions.is_awaited(*at)) {
             let stopped =
                 self.table.rows.get(&at).filter(|row| matches!(row.state, State::Parked | State::Discarded));
-            stopped.into_iter().for_each(|row| oracle.retry_cancelled(row.event));
+            if let Some(row) = stopped {
+                oracle.retry_cancelled(row.event);
+            }
         }
         if let Task::Store(rows) = &task
             && rows.iter().any(|row| self.table.rows[&row.position].state == State::Discarded)

@@ -1,5 +1,7 @@
 //! An in-memory model of the quarantine table and the tasks on failed rows.
 
+pub(crate) mod decisions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_relay::quarantine::task::{RequestRow, Task, TaskOutput};
@@ -8,7 +10,7 @@ use postrider_relay::quarantine::{
 };
 use postrider_relay::{Lsn, OperatorAction, Position};
 
-use crate::decisions::Decisions;
+use self::decisions::Decisions;
 use crate::wal::{Event, event};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

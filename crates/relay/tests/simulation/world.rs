@@ -112,7 +112,7 @@ impl World {
             988..990 => self.broker.choose_killer(&mut self.faults),
             990..1011 => self.operator.ask(&mut self.faults, &mut self.quarantine.table, &mut self.wal),
             1011..1020 => {
-                self.operator.intervene(&mut self.faults, &mut self.quarantine.table, &mut self.wal)
+                self.operator.intervene(&mut self.faults, &mut self.quarantine.table, &mut self.wal);
             }
             // The oracle does not track the requests that the publication skips.
             1020..1026 if !self.wal.covered => {}

@@ -98,11 +98,11 @@ async fn check_outage_in_every_mode(subject: Subject, pooled: bool) -> Result<()
 }
 
 pub(super) async fn deferred_messages_keep_their_order_through_an_outage(subject: Subject) -> Result<()> {
-    check_outage_in_every_mode(subject, false).await
+    Box::pin(check_outage_in_every_mode(subject, false)).await
 }
 
 pub(super) async fn deferred_messages_keep_their_order_through_a_pooler(subject: Subject) -> Result<()> {
-    check_outage_in_every_mode(subject, true).await
+    Box::pin(check_outage_in_every_mode(subject, true)).await
 }
 
 pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> Result<()> {

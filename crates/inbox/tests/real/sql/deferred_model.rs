@@ -55,11 +55,15 @@ struct Run {
 #[tokio::test]
 async fn each_message_has_one_effect_in_order_or_was_discarded() -> Result<()> {
     let seeds = std::env::var("DEFERRED_SEEDS").map_or(Ok(2), |seeds| seeds.parse())?;
-    let mut seen = BTreeSet::new();
+    let mut results = BTreeSet::new();
     for seed in 0..seeds {
         for (offset, isolation) in (0..).zip(["read committed", "repeatable read", "serializable"]) {
             let seed = seed * 3 + offset;
-            seen.extend(check(seed, isolation).await.with_context(|| format!("seed {seed}, {isolation}"))?);
+            results.extend(
+                Box::pin(check(seed, isolation))
+                    .await
+                    .with_context(|| format!("seed {seed}, {isolation}"))?,
+            );
         }
     }
     let expected = [
@@ -75,7 +79,7 @@ async fn each_message_has_one_effect_in_order_or_was_discarded() -> Result<()> {
         "killed",
     ];
     for result in expected {
-        assert!(seen.contains(result), "no call had the result {result:?}: {seen:?}");
+        assert!(results.contains(result), "no call had the result {result:?}: {results:?}");
     }
     Ok(())
 }
@@ -110,7 +114,7 @@ async fn check(seed: u64, isolation: &'static str) -> Result<BTreeSet<String>> {
         anyhow::Ok(())
     };
     let all = async { tokio::try_join!(drain, retries, copies, operator, disturb(&run, &admin, rng.fork())) };
-    if timeout(LIMIT, all).await.ok().transpose()?.is_none() {
+    if timeout(LIMIT, Box::pin(all)).await.ok().transpose()?.is_none() {
         let stuck = admin.query_one("select json_agg(d)::text from postrider.inbox_deferred d", &[]).await?;
         bail!("these messages are stuck: {:?}", stuck.get::<_, Option<String>>(0));
     }
@@ -202,7 +206,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Plays a process that has lost its broker connection and still works on a message, and a sender that repeats.
+    /// Delivers copies of earlier messages. They stand for duplicates from the sender, and for a process that still works on
+    /// a message after it has lost its broker connection.
     async fn deliver_copies(mut self) -> Result<()> {
         while !self.run.finished.get() {
             let age = if self.rng.bool() { self.rng.usize(..3) } else { self.rng.usize(..40) };

@@ -199,7 +199,7 @@ impl SlotStream {
                     self.own_table = Some(oid);
                 }
                 Some((&[b'I', oid @ ..], _)) if Some(oid) != self.own_table => {
-                    self.last_event = self.last_commit
+                    self.last_event = self.last_commit;
                 }
                 _ => {}
             },

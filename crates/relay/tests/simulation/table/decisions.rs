@@ -8,7 +8,7 @@ use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::quarantine::task::{Refresh, RequestRow, RowCause, RowToStore, TaskOutput};
 use postrider_relay::{Lsn, Position};
 
-use crate::table::{Row, State, Table};
+use super::{Row, State, Table};
 use crate::wal::{Command, Wal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
