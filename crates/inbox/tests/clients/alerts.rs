@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::join_all;
 use testenv::consumer::Message;
 use testenv::{Exporter, Prometheus, eventually};
+use tokio::time::sleep;
 
 use crate::env::{PASSWORD, TestEnv, aggregate, message, typed};
 use crate::loops::{Loop, Subject};
@@ -36,10 +37,8 @@ impl Watcher<'_> {
         eventually(expression, LIMIT, async || Ok(self.has_value(expression).await?.then_some(()))).await
     }
 
-    /// Waits until the alert `PostriderInbox<name>` has fired.
     async fn wait_alert(&self, name: &str) -> Result<()> {
-        let firing = format!("ALERTS{{alertname='PostriderInbox{name}', alertstate='firing'}}");
-        self.wait_value(&format!("count_over_time({firing}[1h])")).await
+        self.wait_value(&has_fired(name)).await
     }
 
     async fn expect_dashboard(&self) -> Result<()> {
@@ -53,6 +52,29 @@ impl Watcher<'_> {
         // The default buckets of OpenTelemetry are meant for milliseconds, and start at 0 and 5.
         self.wait_value("postrider_inbox_handler_seconds_bucket{le=~'0[.]0+[1-9].*'}").await
     }
+}
+
+/// An expression that has a value once the alert `PostriderInbox<name>` has fired.
+fn has_fired(name: &str) -> String {
+    format!("count_over_time(ALERTS{{alertname='PostriderInbox{name}', alertstate='firing'}}[1h])")
+}
+
+/// Causes duplicates and retries until both alerts have fired, and returns the number of duplicates. The alerts need a
+/// sustained rate, which a single burst does not show if a scrape is late.
+async fn sustain_duplicates_and_retries(env: &TestEnv, watcher: &Watcher<'_>) -> Result<u32> {
+    const HASTEN: &str = "update postrider.inbox_deferred set due_at = clock_timestamp() where number in (
+        select number from postrider.inbox_deferred where state = 'retrying' and running is null for update skip locked)";
+    let (started, mut duplicates) = (Instant::now(), 0);
+    while !(watcher.has_value(&has_fired("Duplicates")).await?
+        && watcher.has_value(&has_fired("Retries")).await?)
+    {
+        ensure!(started.elapsed() < LIMIT, "raise the alerts for duplicates and retries within {LIMIT:?}");
+        env.send((0..25).map(|_| message("E-1"))).await?;
+        duplicates += 25;
+        env.execute(HASTEN).await?;
+        sleep(Duration::from_secs(3)).await;
+    }
+    Ok(duplicates)
 }
 
 /// Starts the PostgreSQL exporter with the grants that the manual lists.
@@ -94,11 +116,12 @@ async fn raise_alerts(kind: Loop, watcher: &Watcher<'_>) -> Result<()> {
     watcher.wait_value("postrider_inbox_duplicates_total == 0").await?;
     let own = |id: &str, kind| Message { headers: aggregate(id), ..typed(id, kind) };
     let failing = (0..25).map(|number| own(&format!("F-{number}"), "fail"));
-    env.send(failing.chain([own("P", "poison")]).chain((0..50).map(|_| message("E-1")))).await?;
-    for alert in ["Duplicates", "Retries", "Stopped", "NearlyFull"] {
+    env.send(failing.chain([own("P", "poison"), message("E-1")])).await?;
+    let duplicates = format!("duplicates_total == {}", sustain_duplicates_and_retries(&env, watcher).await?);
+    for alert in ["Stopped", "NearlyFull"] {
         watcher.wait_alert(alert).await?;
     }
-    for fact in ["duplicates_total == 49", "deferred_total == 26", "stopped_total == 1"] {
+    for fact in [duplicates.as_str(), "deferred_total == 26", "stopped_total == 1"] {
         watcher.wait_value(&format!("postrider_inbox_{fact}")).await?;
     }
     watcher.expect_dashboard().await?;
