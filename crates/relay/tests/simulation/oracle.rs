@@ -25,6 +25,8 @@ pub(crate) struct Oracle {
     confirmed: BTreeSet<Event>,
     confirmed_in_session: BTreeSet<Event>,
     windows_of_session: BTreeSet<WindowId>,
+    /// The confirms of this session. A stalled window has a second result, which repeats those of the first.
+    confirms: BTreeSet<(WindowId, Event)>,
     /// Events with two messages whose first one was stored or returned.
     first: BTreeSet<Event>,
     /// The replayed events, each with its replay.
@@ -53,6 +55,7 @@ impl Oracle {
             confirmed,
             confirmed_in_session,
             windows_of_session,
+            confirms: BTreeSet::new(),
             first: BTreeSet::new(),
             replayed: BTreeMap::new(),
             cancelled_replays: BTreeMap::new(),
@@ -93,7 +96,8 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn confirmed(&mut self, events: Vec<Event>) {
+    pub(crate) fn confirmed(&mut self, window: WindowId, mut events: Vec<Event>) {
+        events.retain(|event| self.confirms.insert((window, *event)));
         self.confirmed.extend(events.iter().copied());
         self.confirmed_in_session.extend(events);
     }
@@ -102,6 +106,7 @@ impl Oracle {
     pub(crate) fn new_session(&mut self) {
         self.confirmed_in_session.clear();
         self.windows_of_session.clear();
+        self.confirms.clear();
         self.cancelled_replays.values_mut().for_each(|is_known| *is_known = true);
     }
 

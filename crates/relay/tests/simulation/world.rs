@@ -248,7 +248,7 @@ impl World {
                     if after.dead_answers > before.dead_answers {
                         self.faults.count("result from an earlier session");
                     } else {
-                        self.oracle.confirmed(confirmed);
+                        self.oracle.confirmed(answer.window, confirmed);
                     }
                 }
             }
