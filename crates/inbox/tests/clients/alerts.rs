@@ -104,6 +104,9 @@ async fn raise_alerts(kind: Loop, watcher: &Watcher<'_>) -> Result<()> {
     env.send([typed("parked", "fail")]).await?;
     env.expect_parked("parked", "exhausted").await?;
     consumer.stop().await?;
+    // The stop can come before the acknowledgement. The next consumer would then defer the message and its aggregate.
+    env.queue.left().await?;
+    env.queue.purge().await?;
 
     let address = watcher.prometheus.target(watcher.target);
     let (_, port) = address.rsplit_once(':').context("find the port")?;
