@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 use super::admin::{Admin, HAS_ACKNOWLEDGEMENTS, Session};
 use super::channel_binding::Preconnected;
 use super::client::SqlClient;
-use super::driver::Driver;
+use super::driver::{Driver, send_cancel_request};
 use super::encoding::Encoding;
 use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
@@ -228,8 +228,8 @@ fn cancel_request(
     let (endpoint, keepalive, tls) = (endpoint.clone(), server.keepalive, secrets.tls.clone());
     Box::pin(async move {
         // If the server cannot be reached, nothing more can be done.
-        if let Ok((socket, hash)) = Box::pin(endpoint.open(keepalive, tls.as_ref())).await {
-            token.cancel_query_raw(socket, Preconnected(hash)).await.ok();
+        if let Ok((socket, _)) = Box::pin(endpoint.open(keepalive, tls.as_ref())).await {
+            send_cancel_request(&token, socket).await.ok();
         }
     })
 }
