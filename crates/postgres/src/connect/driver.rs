@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL reports a cancelled wait as a successful commit with a warning, so the task counts those warnings. A waiting
 //! server process also does not notice that its client has left. If a connection is dropped before a call has been
-//! answered, the call is therefore cancelled.
+//! answered, the call is therefore cancelled unless it ends soon.
 
 use std::future::poll_fn;
 use std::sync::atomic::AtomicU64;
@@ -11,22 +11,27 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{self, AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_postgres::{AsyncMessage, Connection};
+use tokio_postgres::{AsyncMessage, CancelToken, Connection};
 
+use super::channel_binding::Preconnected;
 use super::server::Server;
+use super::socket::Duplex;
 
 /// The server function that warns about a cancelled wait. The warning has no SQLSTATE of its own, and is translated.
 const WAIT_ROUTINE: &str = "SyncRepWaitForLSN";
+/// How long a dropped connection waits for its answer. Most calls end within it, and need no second connection.
+const CANCEL_AFTER: Duration = Duration::from_millis(200);
 /// How long a cancel request can keep a dropped connection open, and delay the end of the process.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Drives one connection until it is dropped.
 pub(super) struct Driver {
-    task: JoinSet<()>,
+    /// Returns whether the server has answered every call.
+    task: JoinSet<bool>,
     cancelled_waits: Arc<AtomicU64>,
     /// The number of the latest call. The server answers calls in order.
     started: AtomicU64,
@@ -57,9 +62,13 @@ impl Driver {
                         counter.fetch_add(1, SeqCst);
                     }
                     Ok(_) => {}
-                    Err(error) => return tracing::debug!("the admin connection ended: {error}"),
+                    Err(error) => {
+                        tracing::debug!("the admin connection ended: {error}");
+                        return false;
+                    }
                 }
             }
+            true
         });
         let (started, answered) = Default::default();
         Self { task, cancelled_waits, started, answered, cancel: Mutex::new(Some(cancel)) }
@@ -83,14 +92,31 @@ impl Drop for Driver {
         let (Some(cancel), Ok(runtime)) = (cancel, Handle::try_current()) else { return };
         let mut task = std::mem::take(&mut self.task);
         let request = async move {
-            cancel.await;
-            // A pooler forwards the request only while the client is connected.
-            task.join_next().await;
+            if let Ok(Some(Ok(true))) = timeout(CANCEL_AFTER, task.join_next()).await {
+                return;
+            }
+            let cancelled = async {
+                cancel.await;
+                // A pooler forwards the request only while the client is connected.
+                task.join_next().await;
+            };
+            timeout(CANCEL_TIMEOUT, cancelled).await.ok();
         };
         let mut requests = cancel_requests();
         while requests.try_join_next().is_some() {}
-        requests.spawn_on(async move { timeout(CANCEL_TIMEOUT, request).await.unwrap_or(()) }, &runtime);
+        requests.spawn_on(request, &runtime);
     }
+}
+
+/// Sends a cancel request, and waits until the server closes the connection, as libpq does.
+///
+/// tokio-postgres would shut the socket down at once. `PgBouncer` before 1.21 can crash if a client does that while its
+/// request is being forwarded, so the library only encodes the request here.
+pub(super) async fn send_cancel_request(token: &CancelToken, mut socket: impl Duplex) -> io::Result<()> {
+    let (encoder, mut request) = io::duplex(1024);
+    token.cancel_query_raw(encoder, Preconnected(None)).await.map_err(io::Error::other)?;
+    io::copy(&mut request, &mut socket).await?;
+    io::copy(&mut socket, &mut io::sink()).await.map(drop)
 }
 
 /// The cancel requests that are being sent.

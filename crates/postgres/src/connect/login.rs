@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 use super::admin::{Admin, HAS_ACKNOWLEDGEMENTS, Session};
 use super::channel_binding::Preconnected;
 use super::client::SqlClient;
-use super::driver::Driver;
+use super::driver::{Driver, send_cancel_request};
 use super::encoding::Encoding;
 use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
@@ -196,7 +196,15 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let client = SqlClient::new(client, pooled, session_settings::begin_with_local_settings());
+    let mut begin = session_settings::begin_with_local_settings();
+    if server.on_slow_call.is_some() {
+        let watch = session_settings::watch_client(pooled);
+        // A server on Windows refuses the setting.
+        if client.batch_execute(&watch).await.is_ok() {
+            begin = format!("{begin}; {watch}");
+        }
+    }
+    let client = SqlClient::new(client, pooled, begin);
     let logical = row.get(5);
     // Without a slot, the timeline matters only for choosing between hosts.
     let primary =
@@ -228,8 +236,8 @@ fn cancel_request(
     let (endpoint, keepalive, tls) = (endpoint.clone(), server.keepalive, secrets.tls.clone());
     Box::pin(async move {
         // If the server cannot be reached, nothing more can be done.
-        if let Ok((socket, hash)) = Box::pin(endpoint.open(keepalive, tls.as_ref())).await {
-            token.cancel_query_raw(socket, Preconnected(hash)).await.ok();
+        if let Ok((socket, _)) = Box::pin(endpoint.open(keepalive, tls.as_ref())).await {
+            send_cancel_request(&token, socket).await.ok();
         }
     })
 }

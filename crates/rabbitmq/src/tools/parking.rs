@@ -36,6 +36,7 @@ pub struct ParkingQueue {
     /// The channel for resending. It is opened on first use and again after a refusal.
     sending: Option<Channel>,
     waiting: u32,
+    other_consumers: u32,
     /// The delivery tag of the message that `next` returned last.
     cursor: u64,
     /// How many more messages `next` may return.
@@ -49,7 +50,8 @@ impl ParkingQueue {
     pub async fn open(settings: &Settings, queue: &str, limit: u16) -> Result<Self, ParkingError> {
         let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
         let mut reader = Reader::open(broker, queue, settings.confirm_timeout).await?;
-        let waiting = reader.settled_length().await?;
+        let status = reader.settled_status().await?;
+        let (waiting, other_consumers) = (status.message_count(), status.consumer_count());
         let quorum = reader.is_quorum().await?;
         if quorum {
             reader.check_write_permission().await?;
@@ -69,7 +71,16 @@ impl ParkingQueue {
         if refresh_on_close {
             reader.cancel().await?;
         }
-        Ok(Self { reader, sending: None, waiting, cursor: 0, remaining: limit, quorum, refresh_on_close })
+        Ok(Self {
+            reader,
+            sending: None,
+            waiting,
+            other_consumers,
+            cursor: 0,
+            remaining: limit,
+            quorum,
+            refresh_on_close,
+        })
     }
 
     /// How many messages waited in the queue when it was opened.
@@ -170,6 +181,9 @@ impl ParkingQueue {
     pub async fn close(mut self) -> Result<(), ParkingError> {
         if self.refresh_on_close {
             self.reader.refresh().await?;
+        }
+        if self.quorum {
+            self.reader.wait_until_settled(self.other_consumers).await?;
         }
         self.reader.close().await
     }

@@ -319,6 +319,9 @@ findings! {
 130 EarlyEvents "early_events" "warning"
     "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early."
     "Change the column's type, or set `outbox.due`."
+135 OutdatedMessages "outdated_messages" "warning"
+    "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."
+    "Run `postrider scheduled remap --all`."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

@@ -33,6 +33,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Bounds the repetitions on a network where every reply takes longer than that.
 const STATUS_ATTEMPTS: u32 = 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Reader {
     pub(super) broker: LapinConnection,
@@ -63,16 +64,16 @@ impl Reader {
         self.held.values()
     }
 
-    /// Returns the queue's length. Waits briefly for other consumers, because the messages of a previous reader
+    /// Returns the queue's length and consumers. Waits briefly for other consumers, because the messages of a previous reader
     /// are requeued a moment after it disconnects.
-    pub(super) async fn settled_length(&self) -> Result<u32, ParkingError> {
+    pub(super) async fn settled_status(&self) -> Result<lapin::Queue, ParkingError> {
         let deadline = Instant::now() + REQUEUE_TIMEOUT;
         loop {
             let status = self.status().await?;
             if status.consumer_count() == 0 || Instant::now() >= deadline {
-                return Ok(status.message_count());
+                return Ok(status);
             }
-            sleep(Duration::from_millis(20)).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -237,6 +238,28 @@ impl Reader {
         ))
     }
 
+    /// Waits until a quorum queue has applied the acknowledgements, provided that no message is still held.
+    ///
+    /// A channel that has many commands in flight to a quorum queue holds further acknowledgements back, and loses them if
+    /// it is closed. The queue counts a cancelled consumer until all of its messages are settled, so this waits until only
+    /// the `others` remain.
+    pub(super) async fn wait_until_settled(&mut self, others: u32) -> Result<(), ParkingError> {
+        if !self.held.is_empty() {
+            return Ok(());
+        }
+        self.cancel().await?;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while self.held.is_empty() && Instant::now() < deadline {
+            let asked = Instant::now();
+            if self.declare_passively().await?.consumer_count() <= others && asked.elapsed() < LEADER_TIMEOUT
+            {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Closes the channel, which requeues the held messages, and then the connection.
     pub(super) async fn close(&self) -> Result<(), ParkingError> {
         let closed = self.request(self.channel.close(200, ShortString::default())).await;
@@ -246,18 +269,20 @@ impl Reader {
 
     /// Returns the queue's length and number of consumers. A slow reply that reports no messages is repeated.
     async fn status(&self) -> Result<lapin::Queue, ParkingError> {
-        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
         let mut attempts = 1;
         loop {
             let asked = Instant::now();
-            let status = self
-                .request(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()))
-                .await?;
+            let status = self.declare_passively().await?;
             if status.message_count() > 0 || asked.elapsed() < LEADER_TIMEOUT || attempts == STATUS_ATTEMPTS {
                 return Ok(status);
             }
             attempts += 1;
         }
+    }
+
+    async fn declare_passively(&self) -> Result<lapin::Queue, ParkingError> {
+        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        self.request(self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default())).await
     }
 
     /// Awaits a request with a timeout and classifies its error.
