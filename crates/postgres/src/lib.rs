@@ -75,7 +75,7 @@ pub use preflight::source_facts::SourceFacts;
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
-pub use prune::inbox::Prunable;
+pub use prune::inbox::{Prunable, prune_inbox};
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 pub use quarantine::Quarantine;
