@@ -110,7 +110,7 @@ impl Drop for Driver {
 
 /// Sends a cancel request, and waits until the server closes the connection, as libpq does.
 ///
-/// tokio-postgres would shut the socket down at once. `PgBouncer` before 1.21 can crash if a client does that while its
+/// tokio-postgres would shut the socket down at once. Older `PgBouncer` releases can crash if a client does that while its
 /// request is being forwarded, so the library only encodes the request here.
 pub(super) async fn send_cancel_request(token: &CancelToken, mut socket: impl Duplex) -> io::Result<()> {
     let (encoder, mut request) = io::duplex(1024);

@@ -64,8 +64,8 @@ impl Reader {
         self.held.values()
     }
 
-    /// Returns the queue's length and consumers. Waits briefly for other consumers, because the messages of a previous reader
-    /// are requeued a moment after it disconnects.
+    /// Returns the queue's length and its number of consumers. Waits briefly for other consumers, because the messages of a
+    /// previous reader are requeued a moment after it disconnects.
     pub(super) async fn settled_status(&self) -> Result<lapin::Queue, ParkingError> {
         let deadline = Instant::now() + REQUEUE_TIMEOUT;
         loop {
