@@ -22,6 +22,7 @@ pub struct RelayTarget {
     payload: String,
     mapping: Box<Columns>,
     id_column: String,
+    due: Box<str>,
     published_at: Option<Box<str>>,
     archive: Option<Box<TableName>>,
     message_ids: Vec<Template>,
@@ -78,6 +79,7 @@ impl RelayTarget {
             payload: String::new(),
             mapping: Box::default(),
             id_column: String::new(),
+            due: Box::default(),
             published_at: None,
             archive: None,
             message_ids: Vec::new(),
@@ -143,6 +145,16 @@ impl RelayTarget {
 
     pub(crate) fn mapping(&self) -> &Columns {
         &self.mapping
+    }
+
+    /// Names the column or JSON path with the due time, as `outbox.due` does. It may be empty.
+    #[must_use]
+    pub fn with_due(self, setting: &str) -> RelayTarget {
+        RelayTarget { due: setting.into(), ..self }
+    }
+
+    pub(crate) fn due(&self) -> &str {
+        &self.due
     }
 
     /// All tables whose inserts the relay reads.

@@ -32,6 +32,7 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let target = target
         .with_layout(config.outbox.layout.clone())
         .with_mapping(config.outbox.columns())
+        .with_due(&config.outbox.due)
         .with_payload(&config.outbox.names.payload);
     let routes = std::iter::once(config).chain(config.routes.iter().map(|route| &route.config));
     let message_ids = routes.map(|route| route.message.id.clone()).collect();

@@ -20,10 +20,14 @@ pub(crate) const UUID: u32 = 2950;
 /// `int8`, `int2` and `int4`.
 pub(crate) const INTEGERS: [u32; 3] = [20, 21, 23];
 const BPCHAR: u32 = 1042;
+/// `date`, `timestamp` and `timestamptz`.
+const TIMES: [u32; 3] = [1082, 1114, 1184];
+/// `time` and `interval`.
+const DELAYS: [u32; 2] = [1083, 1186];
 /// `text`, `bpchar` and `varchar`.
 const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
 
-/// Temporary functions used by [`Outbox::part`], [`Outbox::time`] and [`Outbox::bytes`].
+/// Temporary functions used by [`Outbox::part`], [`Outbox::time`], [`Outbox::due_time`] and [`Outbox::bytes`].
 ///
 /// They catch conversion errors, so that one row with invalid JSON, an invalid time or an unconvertible
 /// character does not fail the whole query (`pg_input_is_valid` needs PostgreSQL 16). JSON escapes that the
@@ -51,6 +55,18 @@ begin
 exception when others then
   return null;
 end $$;
+create or replace function pg_temp.postrider_due(printed text, written timestamptz) returns timestamptz
+language plpgsql stable strict as $$
+begin
+  if printed ~ '^(\d+-\d\d-\d\d|infinity$)' then
+    return printed::timestamptz;
+  elsif printed ~ '^\d+( day|(\.\d+)?:)' then
+    return nullif(written, '-infinity') + regexp_replace(printed, '^(\d+)\.(?=\d+:)', '\1 days ')::interval;
+  end if;
+  return null;
+exception when others then
+  return null;
+end $$;
 create or replace function pg_temp.postrider_utf8(printed text) returns bytea
 language plpgsql immutable as $$
 begin
@@ -69,6 +85,8 @@ pub(crate) struct Outbox {
     /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
     sources: Columns,
+    /// The value of `outbox.due`, if [`Self::with_due`] has set it.
+    due: String,
     pub(super) order: Evidence,
 }
 
@@ -117,7 +135,7 @@ impl Admin {
     ) -> Result<Vec<Outbox>, Error> {
         let mut outboxes = Vec::new();
         for name in target.tables() {
-            outboxes.extend(self.outbox(name, sources).await?);
+            outboxes.extend(self.outbox(name, sources).await?.map(|outbox| outbox.with_due(target)));
         }
         Ok(outboxes)
     }
@@ -144,6 +162,7 @@ impl Admin {
             from: if first.get(3) { name.to_string() } else { format!("only {name}") },
             columns: rows.iter().map(column).collect(),
             sources: sources.clone(),
+            due: String::new(),
             order: self.order_evidence(first.get(0)).await?,
         }))
     }
@@ -183,6 +202,7 @@ impl Outbox {
             oid,
             columns,
             sources: Columns::default(),
+            due: String::new(),
             order: Evidence::default(),
         }
     }
@@ -236,6 +256,39 @@ impl Outbox {
             _ if NUMBERS.contains(&type_id) => None,
             _ => Some(time),
         }
+    }
+
+    /// Makes [`Self::due_time`] use the target's `outbox.due`.
+    pub(crate) fn with_due(self, target: &RelayTarget) -> Outbox {
+        Outbox { due: target.due().to_owned(), ..self }
+    }
+
+    /// The time of the insert if the table records it, and otherwise the event's timestamp. Needs [`FUNCTIONS`].
+    pub(crate) fn written_time(&self) -> String {
+        let inserted = self.inserted_us().map(|us| {
+            format!("case when {us} between 0 and 2e17 then timestamptz 'epoch' + ({us} || ' microseconds')::interval end")
+        });
+        let time = self.time().map(|time| format!("({time})::timestamptz"));
+        format!(
+            "coalesce({})",
+            comma_list(inserted.into_iter().chain(time).chain(["null::timestamptz".to_owned()]))
+        )
+    }
+
+    /// The row's due time, or `None` if the table has no due column. The expression is NULL for a row without a valid
+    /// due time. A delay counts from [`Self::written_time`]. Needs [`FUNCTIONS`].
+    pub(crate) fn due_time(&self) -> Option<String> {
+        let standard = (self.name == TableName::default_outbox() && self.due != "due_at").then_some("due_at");
+        let one = |name: &str| {
+            let (value, written) = (self.expression(name)?, self.written_time());
+            Some(match self.find_column(name).map_or(0, |column| column.type_id) {
+                type_id if TIMES.contains(&type_id) => format!("{value}::timestamptz"),
+                type_id if DELAYS.contains(&type_id) => format!("({written} + {value}::interval)"),
+                _ => format!("pg_temp.postrider_due({value}::text, coalesce({written}, '-infinity'))"),
+            })
+        };
+        let times = standard.into_iter().chain([&*self.due]).filter_map(one);
+        times.reduce(|first, second| format!("greatest({first}, {second})"))
     }
 
     /// The id column if it is numeric.
