@@ -205,25 +205,31 @@ $$;
 create or replace function postrider.untrusted_code(target oid, command text)
 returns table (object text, function text)
 language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
-    with recursive reached (relation, verb) as (
-        select target, command
+    -- No catalog may be scanned once for each partition. pg_constraint has no index on confrelid.
+    with recursive foreign_keys as materialized (
+        select conrelid, confrelid, confdeltype from pg_constraint where contype = 'f'),
+    -- "follows_parent" marks a partition whose columns and ancestors are examined with its parent.
+    reached (relation, verb, follows_parent) as (
+        select target, command, false
         union
         select next.* from reached r, lateral (
             -- An UPDATE can move a row to another partition.
-            select i.inhrelid, v from pg_inherits i join pg_class c on c.oid = i.inhrelid and c.relispartition,
+            select i.inhrelid, v, true from (
+                select inhrelid from pg_inherits where inhparent = r.relation
+                    and (select relkind = 'p' from pg_class where oid = r.relation) offset 0) i,
                 unnest(case r.verb when 'update' then '{update,delete,insert}' else array[r.verb] end) v
-            where i.inhparent = r.relation
             union all
             select k.conrelid, case when k.confdeltype in ('a', 'r') then 'select'
-                when k.confdeltype = 'c' then 'delete' else 'update' end
-            from pg_constraint k where r.verb = 'delete' and k.confrelid = r.relation
+                when k.confdeltype = 'c' then 'delete' else 'update' end, false
+            from foreign_keys k where r.verb = 'delete' and k.confrelid = r.relation
             union all
-            select k.confrelid, 'select' from pg_constraint k
-            where r.verb = 'insert' and k.conrelid = r.relation and k.contype = 'f') next),
+            select k.confrelid, 'select', false from foreign_keys k
+            where r.verb = 'insert' and k.conrelid = r.relation) next),
     -- The arrays here and below hide row estimates, for which the server would allocate gigabytes.
     relations as (
-        select c.oid, c.relowner, c.relkind, r.verb, r.verb in ('insert', 'update') as writes
-        from unnest(array(select relation from reached), array(select verb from reached)) r (relation, verb)
+        select c.oid, c.relowner, c.relkind, r.verb, r.verb in ('insert', 'update') as writes, r.follows_parent
+        from unnest(array(select relation from reached), array(select verb from reached),
+            array(select follows_parent from reached)) r (relation, verb, follows_parent)
         join pg_class c on c.oid = r.relation),
     triggers as (
         select t.oid, t.tgfoid, t.tgqual, r.relowner from relations r join pg_trigger t on t.tgrelid = r.oid
@@ -237,7 +243,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             select tableoid, oid, stxexprs::text from pg_statistic_ext where stxrelid = r.oid
             union all
             select 'pg_class'::regclass, partrelid, partexprs::text from pg_partitioned_table
-            where partrelid in (select relid from pg_partition_ancestors(r.oid))
+            where (r.relkind = 'p' or not r.follows_parent) and partrelid in (select relid from pg_partition_ancestors(r.oid))
             union all
             select tableoid, oid, conbin::text from pg_constraint
             where conrelid = r.oid and (r.writes or current_setting('constraint_exclusion') <> 'off')
@@ -245,13 +251,16 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             select d.tableoid, d.oid, d.adbin::text
             from pg_attrdef d join pg_attribute a on a.attrelid = d.adrelid and a.attnum = d.adnum
             where d.adrelid = r.oid
+                and (r.writes or command = 'insert' or current_setting('server_version_num')::integer >= 180000)
                 and (a.attgenerated = 'v' or (a.attgenerated = 's' and r.writes) or command = 'insert')) e
         union all
         select 'pg_trigger'::regclass, oid, tgqual::text, relowner from triggers),
     -- "checked" says whether a value may be converted to the type, which runs the constraints of a domain.
     used_types (id, checked) as (
-        select a.atttypid, r.writes from relations r join pg_attribute a on a.attrelid = r.oid and a.attnum > 0
-        union all
+        select a.atttypid, r.writes from relations r,
+            lateral (select atttypid from pg_attribute where attrelid = r.oid and attnum > 0 offset 0) a
+        where not r.follows_parent
+        union
         select m[1]::oid, true from table_expressions, regexp_matches(tree, '[:]resulttype ([0-9]+)', 'g') m
         where command <> 'select'),
     nested_types (id, checked) as (

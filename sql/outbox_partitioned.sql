@@ -34,6 +34,7 @@ create table if not exists postrider.outbox_default partition of postrider.outbo
 -- Creates the missing partitions of today and of so many days to come; returns their names. A day that has rows in the
 -- default partition already stays there. To attach a partition takes a lock on the outbox that no insert waits for
 -- (SHARE UPDATE EXCLUSIVE), and ACCESS EXCLUSIVE on the default partition, for which it waits 50 ms: then call again.
+-- The server scans the default partition under that lock, which advance_outbox_partitions avoids.
 create or replace function postrider.create_outbox_partitions(days integer default 7, clock timestamptz default now())
 returns setof text language plpgsql security definer
 set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
@@ -54,6 +55,13 @@ begin
         end if;
         begin
             execute format('create table postrider.%I (like postrider.outbox including all)', partition);
+            -- find and replay select events by their due time as well. The index is empty unless timers are used.
+            if exists (select from pg_attribute a
+                where a.attrelid = to_regclass('postrider.' || partition) and a.attname = 'due_at' and not exists (
+                    select from pg_index i where i.indrelid = a.attrelid and i.indkey[0] = a.attnum))
+            then
+                execute format('create index on postrider.%I (due_at) where due_at is not null', partition);
+            end if;
             execute format('alter table postrider.outbox attach partition postrider.%I for values from (%L) to (%L)',
                 partition, day::timestamptz, (day + 1)::timestamptz);
             -- pg_dump reads each partition, so a role that takes backups needs the same privilege on the new one.
@@ -70,10 +78,94 @@ begin
 end
 $$;
 
+-- Whether the clock has reached a time. It is declared immutable so that the server evaluates it whenever it uses the
+-- constraint of advance_outbox_partitions, both to check a row and to prove that there is none. This function is internal.
+create or replace function postrider.has_expired(deadline timestamptz) returns boolean
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
+begin
+    return clock_timestamp() >= deadline;
+end
+$$;
+
+-- Takes one step towards the partitions of the next seven days, and returns true if it has to be called again in a new
+-- transaction. Whoever may call create_outbox_partitions may call it. This function is internal; use `postrider prune`.
+--
+-- The server skips its scan of the default partition if a valid constraint excludes the new partition's rows. Where that
+-- scan would be noticeable, the steps are therefore to add such a constraint, to validate it, which blocks no insert, and
+-- to attach the partitions and drop it. Meanwhile the constraint rejects rows of those future days. It expires by itself
+-- before the first of them begins, so a caller that is killed cannot leave the outbox refusing current events.
+create or replace function postrider.advance_outbox_partitions() returns boolean
+language plpgsql security definer
+set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set constraint_exclusion = off set row_security = off as $$
+declare
+    -- The server scans this much in a few milliseconds.
+    small_bytes constant bigint := 1024 * 1024;
+    -- This is longer than the relay waits for the validation.
+    lifetime constant interval := '15 min';
+    fallback regclass;
+    guard record;
+    first_day date;
+    end_day date := current_date + 8;
+begin
+    if not has_function_privilege(coalesce(nullif(current_setting('role'), 'none'), session_user),
+            'postrider.create_outbox_partitions(integer, timestamptz)', 'execute') then
+        raise insufficient_privilege using message = 'permission denied for function create_outbox_partitions';
+    end if;
+    if not pg_try_advisory_xact_lock(hashtextextended('postrider partitions', 0)) then
+        raise lock_not_available using message = 'another session is creating partitions';
+    end if;
+    select nullif(partdefid, 0) into fallback from pg_partitioned_table where partrelid = 'postrider.outbox'::regclass;
+    select c.convalidated, t.times[1]::date as first_day, t.times[2]::date as end_day, t.times[3] as deadline into guard
+    from pg_constraint c, lateral (select array(
+        select m[1]::timestamptz from regexp_matches(pg_get_constraintdef(c.oid), $re$'([^']+)'$re$, 'g') m)) t (times)
+    where c.conrelid = fallback and c.conname = 'postrider_new_days';
+    if found then
+        if guard.deadline > clock_timestamp() + interval '1 min' then
+            perform postrider.require_trusted_code(fallback, 'select');
+            if guard.convalidated then
+                perform postrider.create_outbox_partitions(guard.end_day - guard.first_day - 1, guard.first_day);
+            else
+                begin
+                    execute format('alter table %s validate constraint postrider_new_days', fallback);
+                    return true;
+                exception when check_violation then
+                    -- A row of one of these days has arrived, so start again after it.
+                    null;
+                end;
+            end if;
+        end if;
+        execute format('alter table %s drop constraint postrider_new_days', fallback);
+        return true;
+    end if;
+    if coalesce(pg_relation_size(fallback), 0) <= small_bytes then
+        perform postrider.create_outbox_partitions();
+        return false;
+    end if;
+    select min(day) into first_day from generate_series((clock_timestamp() + lifetime)::date + 1, end_day - 1, '1 day') day
+    where to_regclass('postrider.outbox_' || to_char(day, 'YYYYMMDD')) is null;
+    if first_day is null then
+        return false;
+    end if;
+    perform postrider.require_trusted_code(fallback, 'select');
+    execute format('select coalesce(max(occurred_at)::date + 1, $1) from %s where occurred_at >= $1 and occurred_at < $2', fallback)
+    into first_day using first_day, end_day;
+    if first_day >= end_day then
+        return false;
+    end if;
+    execute format('alter table %s add constraint postrider_new_days
+        check (occurred_at < %L or occurred_at >= %L or postrider.has_expired(%L)) not valid',
+        fallback, first_day::timestamptz, end_day::timestamptz, clock_timestamp() + lifetime);
+    return true;
+end
+$$;
+
+grant execute on function postrider.has_expired, postrider.advance_outbox_partitions to public;
+
 -- Drops the oldest partition whose last moment is older than that, and says how many events it had; null if there is
 -- none. One a call, because its locks last until the transaction ends. A partition is kept while one of its rows is
 -- not delivered by every relay, may be in a gap, or has a failed or waiting event in postrider.quarantine. A scheduled
--- event does not keep it, because the relay has stored the whole message.
+-- event does not keep it: the relay has stored the whole message and sends it, but it can no longer be replayed.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -100,8 +192,6 @@ begin
         and not exists (select from postrider.relay r where r.slot = drop_outbox_partition.slot and r.source = 'polling') then
         raise exception 'the slot "%" does not exist in this database, or is lost: nothing is dropped', slot;
     end if;
-    select jsonb_object_agg(l.relation, l.below) into delivered from (
-        select d.relation, min(d.below) as below from postrider.delivered_below(slot, '{postrider.outbox}') d group by 1) l;
     for old in
         select p.partition from (
             select c.oid::regclass as partition,
@@ -110,6 +200,11 @@ begin
             where i.inhparent = 'postrider.outbox'::regclass) p
         where p.ends <= clock - older_than order by p.ends
     loop
+        if delivered is null then
+            select jsonb_object_agg(l.relation, l.below) into delivered from (
+                select d.relation, min(d.below) as below
+                from postrider.delivered_below(slot, '{postrider.outbox}') d group by 1) l;
+        end if;
         select min(coalesce((delivered ->> p.relid::oid::text)::bigint, 0)) into settled from pg_partition_tree(old) p;
         perform postrider.require_trusted_code(old, 'select');
         look := format($look$

@@ -75,9 +75,13 @@ pub use preflight::source_facts::SourceFacts;
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
+#[doc(hidden)]
+pub use prune::delivered::cancellations::{Remaining, sweep_cancellations, sweep_timers};
 pub use prune::inbox::Prunable;
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
+#[doc(hidden)]
+pub use prune::{activity::Activity, partitions::check_partitions};
 pub use quarantine::Quarantine;
 #[doc(hidden)]
 pub use setup::other_tools::{PublishedTables, owner_backup_problem, published_tables};

@@ -123,7 +123,7 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                     needs.function(admin, "postrider.create_outbox_partitions").await?;
                     needs.function(admin, "postrider.drop_outbox_partition").await?;
                 }
-                identifying_expressions(&outbox)
+                identifying_expressions(&outbox) + &outbox.due_time().unwrap_or_default()
             }
             Feature::Marking(setting) => {
                 needs.table(&outbox.name, &["select"]);

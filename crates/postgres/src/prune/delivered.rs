@@ -1,6 +1,6 @@
 //! Decides which outbox rows have been delivered by every relay that reads their table.
 
-mod cancellations;
+pub(crate) mod cancellations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

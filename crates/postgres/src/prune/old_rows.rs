@@ -1,13 +1,18 @@
 //! Builds the statements that find and delete old outbox rows.
+//!
+//! One statement searches for the rows, so that the server can use an index on the time column and skip recent partitions.
+//! Without an index it scans the table once, through the small ring of buffers that it uses for large sequential scans.
+//! Only the pages on which it has found rows are read again, in short transactions that delete them.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use postrider_relay::EpochUnit;
 use tokio_postgres::Row;
 
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::sql::quote::quoted;
+use crate::sql::quote::{literal, quoted};
 use crate::sql::target::TableName;
 
 /// How long rows are kept, and the columns that pruning reads.
@@ -21,24 +26,14 @@ pub struct Retention {
     pub occurred_at: String,
 }
 
-/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3. The size of a
-/// partitioned table is that of its largest partition. The size is 0 if the table is dropped during the query.
-pub(super) const FACTS: &str = "
-select
-  greatest(0, pg_relation_size(c.oid), (select max(pg_relation_size(p.relid))
-    from pg_partition_tree(c.oid) p where p.isleaf)) / current_setting('block_size')::bigint,
-  (select count(*) from pg_partition_tree(c.oid) p where p.isleaf),
-  (select format_type(coalesce(nullif(t.typbasetype, 0), t.oid), null)
-    from pg_attribute a join pg_type t on t.oid = a.atttypid
-    where a.attrelid = c.oid and a.attname = $3 and a.attnum > 0 and not a.attisdropped),
-  current_setting('track_commit_timestamp') = 'on',
-  c.relkind = 'p' and n.nspname = 'postrider' and c.relname = 'outbox' and exists (select from pg_proc f
-    where f.pronamespace = n.oid and f.proname = 'drop_outbox_partition')
-from pg_class c join pg_namespace n on n.oid = c.relnamespace
-where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p')";
+/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3 and a retention of $4 seconds.
+const FACTS: &str = include_str!("old_rows/facts.sql");
 
-/// Blocks scanned per statement, which is a few thousand typical rows.
-const BLOCKS: i64 = 64;
+/// The pages that one statement deletes from, which hold a few thousand typical rows.
+const BATCH_PAGES: u32 = 64;
+
+/// The most batches that one search returns, which limits their memory to about 30 MB.
+pub(super) const BATCHES_MAX: usize = 20_000;
 
 /// SQL conditions on the row `o`.
 #[derive(Default)]
@@ -49,61 +44,96 @@ pub(super) struct Conditions {
     pub(super) passed: String,
     /// The event is waiting in the quarantine.
     pub(super) quarantined: String,
-    /// A statement that receives the deleted rows as `gone`.
-    pub(super) archive: Option<String>,
+}
+
+impl Conditions {
+    /// The row may be deleted. An index cannot serve this condition, so it does not compete with a list of locations.
+    pub(super) fn is_deletable(&self) -> String {
+        format!("({} and {} and not ({})) is true", self.old, self.passed, self.quarantined)
+    }
+}
+
+/// Some pages of one table or partition that have rows to delete.
+pub(super) struct Batch {
+    pub(super) relation: u32,
+    /// For each page, its number and the first and last item to examine, as in `7,1,40 9,3,3`.
+    pub(super) pages: String,
+    /// The lowest and highest value of the time column in these rows, as text.
+    pub(super) times: Option<(String, String)>,
+}
+
+impl Batch {
+    /// Reads a row of [`Facts::search`] other than the first.
+    pub(super) fn of(row: &Row) -> Batch {
+        let times = row.get::<_, Option<String>>("earliest").zip(row.get("latest"));
+        Batch { relation: row.get("relation"), pages: row.get("pages"), times }
+    }
 }
 
 /// The properties of a table that determine how it is pruned.
-#[derive(Debug)]
+#[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts from the catalog")]
 pub(super) struct Facts {
-    blocks: i64,
-    partitions: i64,
-    /// The type of the timestamp column.
+    is_partitioned: bool,
+    /// The quoted name of the timestamp column.
+    column: String,
+    /// Its type.
     time: Option<String>,
+    /// Whether an index begins with it.
+    pub(super) is_indexed: bool,
+    /// The time before which a row is old. A constant lets the planner leave out the recent partitions.
+    pub(super) cutoff: String,
     /// Whether `track_commit_timestamp` is on.
     tracks_commits: bool,
     /// Whether this is the table of `sql/outbox_partitioned.sql`.
     pub(super) daily_partitions: bool,
+    /// The OID of the default partition, or 0.
+    pub(super) default_partition: u32,
 }
 
 impl Facts {
-    /// Reads the result of [`FACTS`].
-    pub(super) fn of(row: &Row) -> Facts {
-        Facts {
-            blocks: row.get(0),
-            partitions: row.get(1),
-            time: row.get(2),
-            tracks_commits: row.get(3),
-            daily_partitions: row.get(4),
-        }
+    /// Returns `None` if the table does not exist.
+    pub(super) async fn read(
+        admin: &Admin,
+        table: &TableName,
+        retention: &Retention,
+    ) -> Result<Option<Facts>, Error> {
+        let (column, seconds) =
+            (EpochUnit::split(&retention.occurred_at).0, retention.older_than.as_secs().to_string());
+        let parameters = [&*table.schema, &table.table, column, &seconds];
+        let rows = admin.query("inspect the outbox", Operation::Relay, FACTS, &parameters).await?;
+        Ok(rows.first().map(|row| Facts {
+            is_partitioned: row.get("is_partitioned"),
+            column: quoted(column),
+            time: row.get("time_type"),
+            is_indexed: row.get("is_indexed"),
+            cutoff: format!("timestamptz {}", literal(row.get("cutoff"))),
+            tracks_commits: row.get("tracks_commits"),
+            daily_partitions: row.get("daily_partitions"),
+            default_partition: row.get("default_partition"),
+        }))
     }
 
-    /// The block range of each statement. A range applies to every partition.
-    pub(super) fn blocks(&self) -> impl Iterator<Item = Range<i64>> + use<> {
-        let (end, step) = (self.blocks, (BLOCKS / self.partitions.max(1)).max(1));
-        std::iter::successors(Some(0), move |first| Some(first + step))
-            .take_while(move |first| *first < end)
-            .map(move |first| first..first + step)
-    }
-
-    /// An SQL condition that holds if the row `o` is older than the retention period.
+    /// An SQL condition that holds if the event time of the row `o` is before the retention period. It compares the plain
+    /// column with a constant of its type, as an index requires.
     pub(super) fn old(&self, table: &TableName, retention: &Retention) -> Result<String, Error> {
-        let (column, unit) = EpochUnit::split(&retention.occurred_at);
-        let column = quoted(column);
-        let cutoff = format!("now() - interval '{} seconds'", retention.older_than.as_secs());
-        if let (Some(unit), Some("integer" | "bigint" | "numeric" | "real" | "double precision")) =
-            (unit, self.time.as_deref())
-        {
-            return Ok(format!("o.{column} < extract(epoch from {cutoff}) * {}", unit.per_second));
-        }
-        Ok(match self.time.as_deref() {
-            // Rows are dropped together with their daily partition.
-            Some("timestamp with time zone") if self.daily_partitions => {
-                format!("o.{column} < date_trunc('day', ({cutoff}) at time zone 'UTC') at time zone 'UTC'")
+        let Facts { column, cutoff, .. } = self;
+        let utc = format!("({cutoff} at time zone 'UTC')");
+        let number = EpochUnit::split(&retention.occurred_at)
+            .1
+            .map(|unit| format!("extract(epoch from {utc}) * {}", unit.per_second));
+        Ok(match (self.time.as_deref(), number) {
+            (Some("integer" | "bigint"), Some(number)) => {
+                format!("o.{column} < greatest(ceil({number}), -9e18)::bigint")
             }
-            Some("timestamp with time zone") => format!("o.{column} < {cutoff}"),
-            Some("timestamp without time zone") => format!("o.{column} < ({cutoff}) at time zone 'UTC'"),
-            Some("date") => format!("o.{column} + 1 <= ({cutoff}) at time zone 'UTC'"),
+            (Some("numeric" | "real" | "double precision"), Some(number)) => format!("o.{column} < {number}"),
+            // Rows are dropped together with their daily partition.
+            (Some("timestamp with time zone"), _) if self.daily_partitions => {
+                format!("o.{column} < date_trunc('day', {utc}) at time zone 'UTC'")
+            }
+            (Some("timestamp with time zone"), _) => format!("o.{column} < {cutoff}"),
+            (Some("timestamp without time zone"), _) => format!("o.{column} < {utc}"),
+            (Some("date"), _) => format!("o.{column} < {utc}::date"),
             _ if self.tracks_commits => format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}"),
             _ => {
                 let what = format!("the age of rows in the table {table} is unknown");
@@ -119,50 +149,83 @@ impl Facts {
         })
     }
 
-    /// A statement that deletes, or counts, the rows in `blocks` that are old, passed and not quarantined. It
-    /// returns three counts: deleted, not passed, and quarantined. Locked rows are skipped.
-    pub(super) fn statement(
-        &self,
-        table: &TableName,
-        conditions: &Conditions,
-        blocks: &Range<i64>,
-        dry_run: bool,
-    ) -> String {
-        let Conditions { old, passed, quarantined, archive } = conditions;
-        // Exclude inheritance children, in which the same ctid is a different row.
-        let table = format!("{}{table}", if self.partitions == 0 { "only " } else { "" });
-        let scan = format!(
-            "with old as materialized (
-               select o.tableoid as row_table, o.ctid as row_ctid, {passed} as passed, {quarantined} as parked
-               from {table} o where o.ctid >= '({},0)' and o.ctid < '({},0)' and {old})",
-            blocks.start, blocks.end
-        );
-        let kept_counts = "count(*) filter (where not passed), count(*) filter (where passed and parked)";
-        if dry_run {
-            return format!(
-                "{scan} select count(*) filter (where passed and not parked), {kept_counts} from old"
-            );
-        }
-        let chosen = self.is_among("old where passed and not parked");
-        let locked = self.is_among("locked");
-        let returning =
-            archive.as_ref().map_or("1".to_owned(), |insert| format!("o.*), archived as ({insert}"));
+    /// A query for the old rows. Its first row counts those that are `deletable`, `waiting` for a relay and `quarantined`.
+    /// With `lists_batches`, up to [`BATCHES_MAX`] further rows are each a [`Batch`] of the deletable ones.
+    pub(super) fn search(&self, table: &TableName, conditions: &Conditions, lists_batches: bool) -> String {
+        let Conditions { old, passed, quarantined, .. } = conditions;
+        // Reading all of an index that has the time as a later column would evict other pages.
+        let old =
+            if self.is_indexed || self.is_partitioned { old.clone() } else { format!("({old}) is true") };
+        let is_ordered = |name: &str| {
+            name.starts_with("timestamp") || ["date", "integer", "bigint", "numeric"].contains(&name)
+        };
+        let time = if self.is_partitioned && self.time.as_deref().is_some_and(is_ordered) {
+            format!("o.{}", self.column)
+        } else {
+            "null::integer".to_owned()
+        };
+        let limit = if lists_batches { BATCHES_MAX } else { 0 };
         format!(
-            "{scan}, locked as materialized (
-               select o.tableoid as row_table, o.ctid as row_ctid from {table} o where {chosen} for update skip locked),
-             gone as (delete from {table} o where {locked} returning {returning})
-             select (select count(*) from gone), {kept_counts} from old"
+            "with pages as materialized (
+               select relation, place[0]::bigint as page, min(time) as earliest, max(time) as latest,
+                 min(place[1]::integer) filter (where passed and not parked) as first_item,
+                 max(place[1]::integer) filter (where passed and not parked) as last_item,
+                 count(*) filter (where passed and not parked) as deletable,
+                 count(*) filter (where not passed) as waiting, count(*) filter (where passed and parked) as quarantined
+               from (select o.tableoid as relation, o.ctid::text::point as place, {time} as time, {passed} as passed,
+                       {quarantined} as parked
+                     from {} o where {old} offset 0) o
+               group by 1, 2)
+             select null::oid as relation, 0::bigint as batch, null as pages, null as earliest, null as latest,
+               sum(deletable)::bigint as deletable, sum(waiting)::bigint as waiting, sum(quarantined)::bigint as quarantined
+             from pages
+             union all
+             (select relation, batch, string_agg(concat_ws(',', page, first_item, last_item), ' '),
+                min(earliest)::text, max(latest)::text, null, null, null
+              from (select *, (row_number() over (partition by relation order by page) - 1) / {BATCH_PAGES} as batch
+                    from pages where deletable > 0) p
+              group by 1, 2 limit {limit})
+             order by relation nulls first, batch",
+            self.from(table)
         )
     }
 
-    /// An SQL condition that matches `o` against a set of ctids. A ctid is unique only within a partition,
-    /// but the planner needs the plain array for a TID scan.
-    fn is_among(&self, rows: &str) -> String {
-        let listed = format!("o.ctid = any (array(select row_ctid from {rows}))");
-        if self.partitions == 0 {
-            return listed;
-        }
-        format!("{listed} and (o.tableoid, o.ctid) in (select row_table, row_ctid from {rows})")
+    /// A statement that deletes the rows of `batch` that meet `condition`, and returns their number. The condition is needed
+    /// because a row may have changed since the search, or another may have taken its place. Locked rows are skipped.
+    /// `archive` is a statement that receives the deleted rows as `gone`.
+    pub(super) fn delete(
+        &self,
+        table: &TableName,
+        batch: &Batch,
+        condition: &str,
+        archive: Option<&str>,
+    ) -> String {
+        let (table, Batch { relation, pages, times }) = (self.from(table), batch);
+        // A location is unique only within a partition. The times let the planner leave out the other partitions.
+        let times = times.as_ref().map_or(String::new(), |(earliest, latest)| {
+            format!(" and o.{} between {} and {}", self.column, literal(earliest), literal(latest))
+        });
+        let in_relation = format!("o.tableoid = {relation}::oid{times}");
+        let returning = archive.map_or("1".to_owned(), |insert| format!("o.*), archived as ({insert}"));
+        format!(
+            "with locked as materialized (
+               select o.ctid as place from {table} o
+               where o.ctid = any (array(
+                   select format('(%s,%s)', split_part(page, ',', 1), item)::tid from string_to_table({}, ' ') page,
+                     generate_series(split_part(page, ',', 2)::integer, split_part(page, ',', 3)::integer) item))
+                 and {in_relation} and {condition}
+               for update of o skip locked),
+             gone as (
+               delete from {table} o where o.ctid = any (array(select place from locked)) and {in_relation}
+               returning {returning})
+             select count(*) as deleted from gone",
+            literal(pages)
+        )
+    }
+
+    /// Excludes inheritance children, whose rows are not events.
+    fn from(&self, table: &TableName) -> String {
+        format!("{}{table}", if self.is_partitioned { "" } else { "only " })
     }
 }
 
@@ -171,47 +234,40 @@ mod tests {
     use super::*;
 
     fn facts(time: Option<&str>) -> Facts {
-        let time = time.map(str::to_owned);
-        Facts { blocks: 130, partitions: 0, time, tracks_commits: false, daily_partitions: false }
-    }
-
-    fn retention() -> Retention {
-        Retention { older_than: Duration::from_secs(60), id: "id".to_owned(), occurred_at: "At".to_owned() }
-    }
-
-    #[test]
-    fn block_ranges_cover_the_table_once() {
-        for (blocks, partitions, expected) in
-            [(130, 0, vec![0..64, 64..128, 128..192]), (0, 0, vec![]), (3, 100, vec![0..1, 1..2, 2..3])]
-        {
-            let facts = Facts { blocks, partitions, ..facts(None) };
-            assert_eq!(facts.blocks().collect::<Vec<_>>(), expected);
+        Facts {
+            time: time.map(str::to_owned),
+            column: "at".to_owned(),
+            cutoff: "T".to_owned(),
+            ..Facts::default()
         }
     }
 
     #[test]
     fn age_comes_from_the_column_or_the_commit_timestamp() {
         let table = TableName::default_outbox();
-        let old = |facts: Facts| facts.old(&table, &retention()).map_err(|error| error.to_string());
-        let cutoff = "now() - interval '60 seconds'";
+        let retention = Retention {
+            older_than: Duration::from_secs(60),
+            id: "id".to_owned(),
+            occurred_at: "at".to_owned(),
+        };
+        let old = |facts: Facts| facts.old(&table, &retention).map_err(|error| error.to_string());
         for (time, expected) in [
-            ("timestamp with time zone", format!("o.\"At\" < {cutoff}")),
-            ("timestamp without time zone", format!("o.\"At\" < ({cutoff}) at time zone 'UTC'")),
-            ("date", format!("o.\"At\" + 1 <= ({cutoff}) at time zone 'UTC'")),
+            ("timestamp with time zone", "o.at < T"),
+            ("timestamp without time zone", "o.at < (T at time zone 'UTC')"),
+            ("date", "o.at < (T at time zone 'UTC')::date"),
         ] {
-            assert_eq!(old(facts(Some(time))), Ok(expected));
+            assert_eq!(old(facts(Some(time))).as_deref(), Ok(expected));
         }
         let tracked = Facts { tracks_commits: true, ..facts(Some("text")) };
-        assert_eq!(old(tracked), Ok(format!("pg_xact_commit_timestamp(o.xmin) < {cutoff}")));
+        assert_eq!(old(tracked).as_deref(), Ok("pg_xact_commit_timestamp(o.xmin) < T"));
         let error = old(facts(None)).expect_err("no age");
         assert!(error.contains("outbox.occurred_at") && error.contains("track_commit_timestamp"), "{error}");
     }
 
     #[test]
-    fn a_dry_run_locks_and_deletes_nothing() {
-        let (facts, table) = (facts(None), TableName::default_outbox());
-        let statement = |dry_run| facts.statement(&table, &Conditions::default(), &(0..64), dry_run);
-        assert!(!statement(true).contains("delete") && !statement(true).contains("for update"));
-        assert!(statement(false).contains("delete from only postrider.outbox o"));
+    fn the_search_locks_and_deletes_nothing() {
+        let search = facts(None).search(&TableName::default_outbox(), &Conditions::default(), true);
+        assert!(!search.contains("delete ") && !search.contains("for update"));
+        assert!(search.contains("from only postrider.outbox o"));
     }
 }

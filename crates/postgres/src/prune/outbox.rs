@@ -5,13 +5,13 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_relay::EpochUnit;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::Row;
 
 use super::delivered::DeliveredXid;
-use super::old_rows::{self, Conditions, Facts, Retention};
+use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention};
+use super::timers;
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
@@ -38,28 +38,32 @@ pub struct Pruned {
     pub held_by: Vec<String>,
 }
 
+const WHAT: &str = "prune the outbox";
+
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
 pub(super) const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
 
 /// The timeout per statement. One statement may scan a whole partition.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
 
+/// The timeout of the search, which may scan the whole table.
+const SEARCH_LIMIT: Duration = Duration::from_secs(6 * 3600);
+
 /// The number of attempts for a statement that hits a lock timeout.
 const TRIES: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// How often a long run looks again for code of other roles, which takes about as long as pruning one range.
+/// How often a long run looks again for code of other roles, which takes about as long as deleting one batch.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 
-const CREATE_PARTITIONS: &str = "select count(*) from postrider.create_outbox_partitions()";
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
 impl Admin {
     /// Deletes the old rows of one table, or only counts them if `dry_run` is set.
     ///
-    /// It works on a range of blocks at a time, and pauses for as long as each range took. For the table of
+    /// It deletes a batch of rows at a time, and pauses for as long as each batch took. For the table of
     /// `sql/outbox_partitioned.sql` it drops whole partitions and creates those for the coming days.
-    /// `on_progress` receives the completed and total number of ranges. Use a dedicated connection: session
+    /// `on_progress` receives the completed and total number of batches. Use a dedicated connection: session
     /// settings are changed.
     pub async fn outbox_prune(
         &self,
@@ -97,16 +101,15 @@ impl Admin {
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
-        let parameters = [&table.schema, &table.table, EpochUnit::split(&retention.occurred_at).0];
-        let what = "inspect the outbox";
-        let found = self.query(what, Operation::Relay, old_rows::FACTS, &parameters).await?;
+        let facts = Facts::read(self, table, retention).await?;
         let mut columns = target.mapping().clone();
         columns.id.column = retention.id.as_str().into();
-        let Some((facts, outbox)) = found.first().map(Facts::of).zip(self.outbox(table, &columns).await?)
-        else {
-            return Err(Error::Outage(format!("{what}: there is no table {table}")));
+        let Some((facts, outbox)) = facts.zip(self.outbox(table, &columns).await?) else {
+            return Err(Error::Outage(format!("inspect the outbox: there is no table {table}")));
         };
-        let old = facts.old(table, retention)?;
+        let outbox = outbox.with_due(target);
+        let old = timers::with_due_time(self, &outbox, &facts, facts.old(table, retention)?).await?;
+        self.create_helper_functions(WHAT, &old).await?;
         let archive = match target.archive() {
             Some(name) => Some(self.archive_statement(&outbox, name).await?),
             None => None,
@@ -115,29 +118,43 @@ impl Admin {
         if !dry_run {
             self.set("prepare to prune", SETTINGS).await?;
             if facts.daily_partitions {
+                create_partitions(self).await?;
                 self.drop_partitions(target, retention, &mut pruned).await?;
             }
         }
         let passed = self.passed_rows(target, &outbox, delivered).await?;
         let quarantined = self.quarantined_rows(&outbox, delivered).await?;
-        let conditions = Conditions { old, passed: passed.condition, quarantined, archive };
-        let all = facts.blocks().count() as u64;
-        let mut checked = Instant::now();
-        for (done, blocks) in (1..).zip(facts.blocks()) {
-            if checked.elapsed() >= RECHECK_EVERY {
-                let result = self.require_prunable_safely(target, table, dry_run).await;
-                result.map_err(|error| Error::outage("continue to prune", error))?;
-                checked = Instant::now();
+        let conditions = Conditions { old, passed: passed.condition, quarantined };
+        let (statement, is_deletable) =
+            (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
+        let (mut done, mut checked) = (0, Instant::now());
+        loop {
+            let found = search(self, &statement, facts.is_indexed).await?;
+            let Some((totals, batches)) = found.split_first() else { break };
+            let count = |column| totals.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned();
+            (pruned.waiting, pruned.quarantined) = (count("waiting"), count("quarantined"));
+            if dry_run {
+                pruned.rows = count("deletable");
             }
-            let began = Instant::now();
-            let statement = facts.statement(table, &conditions, &blocks, dry_run);
-            let counted = self.retry_while_locked("prune the outbox", &statement, &[]).await?;
-            let count = |column| counted.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
-            pruned.rows += count(0);
-            pruned.waiting += count(1);
-            pruned.quarantined += count(2);
-            on_progress(done, all);
-            sleep(began.elapsed()).await;
+            let (all, rows_before) = (done + batches.len() as u64, pruned.rows);
+            for batch in batches.iter().map(Batch::of) {
+                if checked.elapsed() >= RECHECK_EVERY {
+                    let result = self.require_prunable_safely(target, table, dry_run).await;
+                    result.map_err(|error| Error::outage("continue to prune", error))?;
+                    checked = Instant::now();
+                }
+                let began = Instant::now();
+                let delete = facts.delete(table, &batch, &is_deletable, archive.as_deref());
+                let deleted = self.retry_while_locked(WHAT, &delete, &[]).await?;
+                pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
+                done += 1;
+                on_progress(done, all);
+                sleep(began.elapsed()).await;
+            }
+            if batches.len() < BATCHES_MAX || pruned.rows == rows_before {
+                break;
+            }
+            self.require_prunable_safely(target, table, dry_run).await?;
         }
         if pruned.waiting > 0 {
             pruned.held_by = passed.held_by;
@@ -151,7 +168,6 @@ impl Admin {
         retention: &Retention,
         pruned: &mut Pruned,
     ) -> Result<(), Error> {
-        self.retry_while_locked("create the outbox's next partitions", CREATE_PARTITIONS, &[]).await?;
         let age = format!("{} seconds", retention.older_than.as_secs());
         loop {
             let parameters = [age.as_str(), target.slot()];
@@ -193,15 +209,67 @@ impl Admin {
         parameters: &[&str],
     ) -> Result<Vec<Row>, Error> {
         let typed = text_parameters(parameters);
-        let mut tries = 1;
-        loop {
-            match self.query_within(what, Operation::Relay, STATEMENT_LIMIT, statement, &typed).await {
-                Err(error) if tries < TRIES && error.is_conflict() => tries += 1,
-                done => return done,
+        retry_after_conflict(|| self.query_within(what, Operation::Relay, STATEMENT_LIMIT, statement, &typed))
+            .await
+    }
+}
+
+async fn retry_after_conflict<F>(transaction: impl Fn() -> F) -> Result<Vec<Row>, Error>
+where
+    F: Future<Output = Result<Vec<Row>, Error>>,
+{
+    let mut tries = 1;
+    loop {
+        match transaction().await {
+            Err(error) if tries < TRIES && error.is_conflict() => tries += 1,
+            done => return done,
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Runs [`Facts::search`] in one server process. An index is used even if the statistics still count the rows that the
+/// last run has deleted.
+async fn search(admin: &Admin, statement: &str, is_indexed: bool) -> Result<Vec<Row>, Error> {
+    let seqscan = if is_indexed { "; set local enable_seqscan = off" } else { "" };
+    let settings = &format!("set local max_parallel_workers_per_gather = 0{seqscan}");
+    retry_after_conflict(|| async move {
+        admin.begin(WHAT).await?;
+        let found = async {
+            admin.batch(WHAT, Operation::Relay, settings).await?;
+            // A pooler may have assigned another server session.
+            if admin.0.client.pooled {
+                admin.create_helper_functions(WHAT, statement).await?;
             }
-            sleep(RETRY_PAUSE).await;
+            admin.query_within(WHAT, Operation::Relay, SEARCH_LIMIT, statement, &[]).await
+        };
+        let found = found.await;
+        let ended = admin.end(WHAT, "rollback").await;
+        found.and_then(|rows| ended.map(|()| rows))
+    })
+    .await
+}
+
+/// Creates the daily partitions of the coming days.
+async fn create_partitions(admin: &Admin) -> Result<(), Error> {
+    const WHAT: &str = "create the outbox's next partitions";
+    /// Four steps are needed, and a few more if one of them has to be repeated.
+    const STEPS_MAX: u32 = 10;
+    let has_steps = "select where to_regproc('postrider.advance_outbox_partitions') is not null";
+    if !admin.exists(WHAT, Operation::Relay, has_steps, &[]).await? {
+        // `init` has not upgraded the schema yet.
+        return admin
+            .retry_while_locked(WHAT, "select postrider.create_outbox_partitions()", &[])
+            .await
+            .map(drop);
+    }
+    for _ in 0..STEPS_MAX {
+        let step = "select where postrider.advance_outbox_partitions()";
+        if admin.retry_while_locked(WHAT, step, &[]).await?.is_empty() {
+            break;
         }
     }
+    Ok(())
 }
 
 /// Adds the required grants to a privilege error. `roles.sql` gives the relay no access to outbox tables.

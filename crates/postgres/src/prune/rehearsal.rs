@@ -10,8 +10,9 @@ use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
 use super::mark_published::{count_marks, update_statement};
-use super::old_rows::{Conditions, FACTS, Facts, Retention};
+use super::old_rows::{Batch, Facts, Retention};
 use super::outbox::with_grants;
+use super::timers;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::foreign_code::ForeignError;
 use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
@@ -36,7 +37,8 @@ pub(crate) type Untried = Option<String>;
 struct Sample {
     /// Its table or partition.
     relation: u32,
-    block: i64,
+    /// Its location, as in [`Batch::pages`].
+    page: String,
     /// An SQL condition that holds if `o` is this row.
     condition: String,
 }
@@ -49,15 +51,14 @@ impl Sample {
         outbox: &Outbox,
         condition: &str,
     ) -> Result<Option<Self>, Error> {
-        let statement = format!(
-            "select o.tableoid, o.ctid::text, (o.ctid::text::point)[0]::bigint as block from {} o where {condition} limit 1",
-            outbox.from()
-        );
+        let statement =
+            format!("select o.tableoid, o.ctid::text from {} o where {condition} limit 1", outbox.from());
         Ok(admin.query(what, Operation::Relay, &statement, &[]).await?.first().map(|row| {
             let (relation, ctid): (u32, &str) = (row.get("tableoid"), row.get("ctid"));
+            let (page, item) = ctid.trim_matches(['(', ')']).split_once(',').unwrap_or_default();
             Self {
                 relation,
-                block: row.get("block"),
+                page: format!("{page},{item},{item}"),
                 condition: format!("o.tableoid = {relation} and o.ctid = '{ctid}'"),
             }
         }))
@@ -85,10 +86,8 @@ pub(crate) async fn prune(
     const WHAT: &str = "prune the outbox";
     let table = &outbox.name;
     admin.require_prunable_safely(target, table, false).await?;
-    let parameters = [&table.schema, &table.table, EpochUnit::split(&retention.occurred_at).0];
-    let facts = admin.query(WHAT, Operation::Relay, FACTS, &parameters).await?;
-    let Some(facts) = facts.first().map(Facts::of) else { return Ok(None) };
-    let old = facts.old(table, retention)?;
+    let Some(facts) = Facts::read(admin, table, retention).await? else { return Ok(None) };
+    let old = timers::with_due_time(admin, outbox, &facts, facts.old(table, retention)?).await?;
     let untried = if facts.daily_partitions { fire_event_triggers(admin).await? } else { None };
     let archive = match target.archive() {
         Some(name) => Some(admin.archive_statement(outbox, name).await?),
@@ -99,18 +98,16 @@ pub(crate) async fn prune(
     let delete = async {
         let quarantined = admin.quarantined_rows(outbox, delivered).await?;
         let sample = Sample::find(admin, WHAT, outbox, "true").await?;
-        let (is_sample, block) =
-            sample.as_ref().map_or(("false", 0), |sample| (&sample.condition, sample.block));
-        // The conditions are evaluated for the row, which then counts as quarantined and is kept.
-        let conditions = Conditions {
-            old: format!("{is_sample} and {}", regardless(&old)),
-            passed: regardless(&passed),
-            quarantined: regardless(&quarantined),
-            archive,
-        };
-        let statement = facts.statement(table, &conditions, &(block..block + 1), false);
+        let (is_sample, relation, page) = sample
+            .as_ref()
+            .map_or(("false", 0, ""), |sample| (&sample.condition, sample.relation, &sample.page));
+        // The conditions are evaluated for the row, which is kept whatever their results are.
+        let never = format!("num_nulls({old}, {passed}, {quarantined}) < 0");
+        let batch = Batch { relation, pages: page.to_owned(), times: None };
+        let statement = facts.delete(table, &batch, &never, archive.as_deref());
+        admin.create_helper_functions(WHAT, &statement).await?;
         admin.query(WHAT, Operation::Relay, &statement, &[]).await?;
-        if let Some(insert) = &conditions.archive {
+        if let Some(insert) = &archive {
             let copy =
                 format!("with gone as (select o.* from {} o where {is_sample}) {insert}", outbox.from());
             admin.batch(WHAT, Operation::Relay, &copy).await?;
@@ -167,11 +164,6 @@ pub(crate) async fn mark(
         Change { what: WHAT, event: ON_UPDATE, is_constrained, statement },
     )
     .await
-}
-
-/// An SQL condition that evaluates `condition` and holds whatever the result is.
-fn regardless(condition: &str) -> String {
-    format!("(num_nulls({condition}) >= 0)")
 }
 
 /// The name of the temporary table.

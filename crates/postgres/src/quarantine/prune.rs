@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use postrider_relay::Position;
 use postrider_relay::quarantine::task::TaskOutput;
+use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
 use super::{Parameter, Transaction};
@@ -32,12 +33,13 @@ select has_table_privilege('postrider.quarantine', 'delete') is true,
   has_table_privilege(to_regclass('postrider.command'), 'delete') is true";
 
 /// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction. $5 is the
-/// position of a polling relay.
-const SCAN: &str = "
-select commit_lsn, index from postrider.quarantine
+/// position of a polling relay. The last column says whether the row is finished and older than $6 seconds.
+static SCAN: Sql = sql! {"
+select commit_lsn, index, state in {FINAL} and changed_at < now() - $6 * interval '1 second' as is_expired
+from postrider.quarantine
 where slot = $1 and (commit_lsn, index) > ($2, $3)
   and commit_lsn < coalesce($5, (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1))
-order by commit_lsn, index limit $4";
+order by commit_lsn, index limit $4"};
 
 /// The finished rows `q` after ($2, $3) up to ($4, $5) that are older than $6 seconds.
 static EXPIRED: Sql = sql! {"
@@ -96,16 +98,21 @@ impl Transaction<'_> {
         let (below, below_index) = after.map_or((0.into(), -1), position::of);
         let from: [Parameter<'_>; 2] = [(&below, Type::PG_LSN), (&below_index, Type::INT8)];
         let polled = (self.source == Source::Polling).then(|| PgLsn::from(self.confirmed.0));
-        let parameters = [&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN)]].concat();
-        let scanned = self.query(SCAN, &parameters, |row| position::position(row, 0)).await?;
-        let Some(&last) = scanned.last() else { return Ok((0, None)) };
+        let parameters =
+            [&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN), (&keep_s, Type::FLOAT8)]].concat();
+        let decode = |row: &Row| Ok((position::position(row, 0)?, row.try_get::<_, bool>("is_expired")?));
+        let scanned = self.query(&SCAN, &parameters, decode).await?;
+        let Some(&(last, _)) = scanned.last() else { return Ok((0, None)) };
+        let next = (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last);
+        if !scanned.iter().any(|(_, is_expired)| *is_expired) {
+            return Ok((0, next));
+        }
         let (to, to_index) = position::of(last);
         let range: [Parameter<'_>; 3] =
             [(&to, Type::PG_LSN), (&to_index, Type::INT8), (&keep_s, Type::FLOAT8)];
         let expired = [&from[..], &range].concat();
         let obsolete = self.obsolete_decisions(&EXPIRED, &expired).await?;
         let rows = self.execute(&DELETE, &[&expired[..], &[(&obsolete, Type::TEXT_ARRAY)]].concat()).await?;
-
-        Ok((rows, (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last)))
+        Ok((rows, next))
     }
 }

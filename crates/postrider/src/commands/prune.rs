@@ -21,7 +21,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     })?;
     let (mut tables, counts_only) = (Vec::new(), !args.yes);
     for table in target.tables() {
-        let mut progress = Progress::begin("table ranges scanned", 1);
+        let mut progress = Progress::begin("batches deleted", 1);
         let mut on_progress = |done, all| progress.set_done_and_total(done, all);
         let pruned =
             admin.outbox_prune(&target, table, &retention, delivered, counts_only, &mut on_progress).await?;

@@ -8,6 +8,7 @@ mod outbox_pruner;
 mod published_marker;
 mod quarantine_counts;
 mod scheduling;
+mod sweep;
 
 use std::cell::Cell;
 use std::convert::Infallible;

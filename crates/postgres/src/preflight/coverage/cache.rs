@@ -12,6 +12,9 @@ use crate::sql::target::RelayTarget;
 
 /// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. Both names
 /// are SQL literals. It is null if an outbox table is itself a partition, because its ancestors are not included.
+///
+/// A partition is published through its root and has no children unless it is partitioned, so most partitions cost one
+/// look-up. Only polling depends on triggers.
 pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &str) -> String {
     let schemas = if server_version >= 15 {
         "array(select n.oid from pg_publication_namespace n where n.pnpubid = p.oid)"
@@ -26,17 +29,20 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
     };
     format!(
         "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(),
-              hashtextextended((to_jsonb(r) - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays', 'written_at'])::text, 0), p.oid, p.xmin,
+              hashtextextended((j.record - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays', 'written_at'])::text, 0), p.oid, p.xmin,
               {schemas}, {exclusions}, t.versions) end
-          from postrider.relay r left join pg_publication p on p.pubname = {publication}, lateral (
+          from postrider.relay r left join pg_publication p on p.pubname = {publication},
+            lateral (select to_jsonb(r) offset 0) j (record), lateral (
             select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
               string_agg(concat_ws(':', e.key, c.xmin,
-                (select n.xmin from pg_namespace n where n.oid = c.relnamespace),
-                (select m.xmin from pg_publication_rel m where m.prrelid = c.oid and m.prpubid = p.oid),
-                array(select g.xmin from pg_trigger g where g.tgrelid = c.oid),
-                array(select i.xmin from pg_inherits i where i.inhparent = c.oid)), ' ') as versions
-            from jsonb_each(to_jsonb(r) #> '{{coverage,relations}}') e,
-              lateral (select oid, xmin, relnamespace, relispartition from pg_class where oid = e.key::oid limit 1) c) t
+                case when not c.relispartition then (select n.xmin from pg_namespace n where n.oid = c.relnamespace) end,
+                case when not c.relispartition then
+                  (select m.xmin from pg_publication_rel m where m.prrelid = c.oid and m.prpubid = p.oid) end,
+                case when j.record ->> 'source' = 'polling' then array(select g.xmin from pg_trigger g where g.tgrelid = c.oid) end,
+                case when not c.relispartition or c.relkind = 'p' then
+                  array(select i.xmin from pg_inherits i where i.inhparent = c.oid) end), ' ') as versions
+            from jsonb_each(j.record #> '{{coverage,relations}}') e,
+              lateral (select oid, xmin, relnamespace, relispartition, relkind from pg_class where oid = e.key::oid limit 1) c) t
           where r.slot = {slot})"
     )
 }

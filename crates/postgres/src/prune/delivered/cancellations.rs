@@ -29,6 +29,11 @@ const SUPERSEDED: &str = "(select count(*) = 2 from unnest('{f,t}'::boolean[]) k
   where hashtextextended(l.outbox_id, 0) = hashtextextended(c.outbox_id, 0) and l.number > c.number
     and l.outbox_id || '' = c.outbox_id and l.reused = kind offset 0))";
 
+/// The stored events `q` of the record `c`. `offset 0` makes the planner use the index even if its statistics say that the
+/// table is empty.
+const STORED: &str =
+    "select from (select state from postrider.quarantine where outbox_id = c.outbox_id::text offset 0) q";
+
 /// Selects a transaction id below which every relay has stored all events and will not read them again. A crash resets
 /// a slot to its saved state, which the server writes whenever `catalog_xmin` moves.
 fn horizon(target: &RelayTarget) -> String {
@@ -60,58 +65,98 @@ impl Admin {
     /// `target` does not list.
     #[doc(hidden)]
     pub async fn prune_cancellations(&self, target: &RelayTarget) -> Result<(), Error> {
-        let (timers, cancellations) = (batches(self, "timer").await?, batches(self, "cancellation").await?);
-        if timers.is_empty() && cancellations.is_empty() {
-            return Ok(());
-        }
-        // This is read first, so that the statements below see every event that was stored before it.
-        let horizon = &self.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
-        let passed = format!("{} < {}", full_xid("c.xmin"), horizon.get::<_, i64>("xid"));
-        // `offset 0` makes the planner use the index even if its statistics say that the table is empty.
-        let stored = "select from (select state from postrider.quarantine where outbox_id = c.outbox_id::text offset 0) q";
-        for batch in timers {
-            let statement = format!(
-                "delete from postrider.timer where ctid = any (array(
-                   select c.ctid from postrider.timer c
-                   where {batch} and {passed} and (c.due_at > now()) is not true
-                     and not exists ({stored} where q.state = {Scheduled})
-                   for update of c skip locked))"
-            );
-            self.retry_while_locked(WHAT, &statement, &[]).await?;
-        }
-        if cancellations.is_empty() || !horizon.get::<_, bool>("lists_all_tables") {
-            return Ok(());
-        }
-        // A promoted standby may resend recent events, and a replay may have copied rows that were deleted since.
-        let grace = if horizon.get("has_standbys") { "1 hour" } else { "0" };
-        let passed = format!(
-            "{passed} and c.at < now() - interval '{grace}' and not exists (
-               select from postrider.command where verb = 'start_replay' and requested_at > now() - interval '1 day')"
-        );
-        let mut conditions =
-            vec![SUPERSEDED.to_owned(), format!("not exists ({stored} where q.state not in {FINAL})")];
-        for outbox in self.outboxes(target, target.mapping()).await? {
-            let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));
-            if outbox.name == TableName::default_outbox() {
-                // A partitioned outbox can hold earlier versions beside the current one.
-                _ = write!(conditions[0], " and not exists ({rows} offset 1)");
-                _ = write!(conditions[1], " and not exists ({rows} offset 0)");
-            } else {
-                _ = write!(conditions[1], " and not exists ({rows})");
-            }
-        }
-        self.create_helper_functions(WHAT, &conditions[1]).await?;
-        for condition in conditions {
-            for batch in &cancellations {
-                let delete = format!(
-                    "delete from postrider.cancellation c where {batch} and {passed} and {condition}"
-                );
-                let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
-                self.retry_while_locked(WHAT, &statement, &[]).await?;
-            }
-        }
-        Ok(())
+        sweep_timers(self, target).await?;
+        sweep_cancellations(self, target).await.map(drop)
     }
+}
+
+/// What a sweep has left in its table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Remaining {
+    /// All records. If the whole table had to be skipped, this and the next number are 1.
+    pub records: u64,
+    /// The records that were too recent to be examined. Time alone can make them obsolete.
+    pub unexamined: u64,
+}
+
+/// Counts the records `c` of a table, and those for which the SQL condition `examined` does not hold.
+async fn remaining(admin: &Admin, table: &str, examined: &str) -> Result<Remaining, Error> {
+    let statement = format!(
+        "select count(*) as records, count(*) filter (where not ({examined})) as unexamined from postrider.{table} c"
+    );
+    let row = &admin.retry_while_locked(WHAT, &statement, &[]).await?[0];
+    let count = |column| row.get::<_, i64>(column).cast_unsigned();
+    Ok(Remaining { records: count("records"), unexamined: count("unexamined") })
+}
+
+/// The part of [`Admin::prune_cancellations`] that deletes timers.
+pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaining, Error> {
+    let batches = batches(admin, "timer").await?;
+    if batches.is_empty() {
+        return Ok(Remaining::default());
+    }
+    // This is read first, so that the statements below see every event that was stored before it.
+    let horizon = &admin.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
+    let passed = format!("{} < {}", full_xid("c.xmin"), horizon.get::<_, i64>("xid"));
+    for batch in batches {
+        let statement = format!(
+            "delete from postrider.timer where ctid = any (array(
+               select c.ctid from postrider.timer c
+               where {batch} and {passed} and (c.due_at > now()) is not true
+                 and not exists ({STORED} where q.state = {Scheduled})
+               for update of c skip locked))"
+        );
+        admin.retry_while_locked(WHAT, &statement, &[]).await?;
+    }
+    remaining(admin, "timer", &format!("{passed} or (c.due_at > now()) is true")).await
+}
+
+/// The part of [`Admin::prune_cancellations`] that deletes cancellations.
+pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<Remaining, Error> {
+    let batches = batches(admin, "cancellation").await?;
+    if batches.is_empty() {
+        return Ok(Remaining::default());
+    }
+    // This is read first, so that the statements below see every event that was stored before it.
+    let horizon = &admin.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
+    // A replay may have copied rows that were deleted since.
+    let is_replaying = "select from postrider.command where verb = 'start_replay' and requested_at > now() - interval '1 day'";
+    if !horizon.get::<_, bool>("lists_all_tables")
+        || admin.exists(WHAT, Operation::Relay, is_replaying, &[]).await?
+    {
+        return Ok(Remaining { records: 1, unexamined: 1 });
+    }
+    // A promoted standby may resend recent events.
+    let grace = if horizon.get("has_standbys") { "1 hour" } else { "0" };
+    let passed = format!(
+        "{} < {} and c.at < now() - interval '{grace}' and not exists ({is_replaying})",
+        full_xid("c.xmin"),
+        horizon.get::<_, i64>("xid")
+    );
+    let (mut superseded, mut unused) =
+        (SUPERSEDED.to_owned(), format!("not exists ({STORED} where q.state not in {FINAL})"));
+    for outbox in admin.outboxes(target, target.mapping()).await? {
+        if outbox.name == TableName::default_outbox() {
+            // A partitioned outbox can hold earlier versions beside the current one.
+            let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));
+            superseded = format!("case when {superseded} then not exists ({rows} offset 1) end");
+        }
+        let time =
+            "coalesce((select timestamp_s from postrider.quarantine where outbox_id = c.outbox_id limit 1),
+            extract(epoch from c.at))";
+        _ = write!(unused, " and not {}", outbox.has_row("c.outbox_id", time));
+    }
+    admin.create_helper_functions(WHAT, &unused).await?;
+    for condition in [superseded, unused] {
+        for batch in &batches {
+            let delete =
+                format!("delete from postrider.cancellation c where {batch} and {passed} and {condition}");
+            let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
+            admin.retry_while_locked(WHAT, &statement, &[]).await?;
+        }
+    }
+    remaining(admin, "cancellation", &passed).await
 }
 
 /// Divides a table into conditions on the location of the row `c`.

@@ -12,22 +12,22 @@ const LOOK_UP: &str =
     "savepoint outbox; set local statement_timeout = '1s'; set local lock_timeout = '100ms'";
 
 impl Transaction<'_> {
-    /// Examines the decisions among the rows that meet the condition `expired`, except locked ones. Returns the physical
-    /// locations of those whose outbox row is gone, and removes the messages of the others. All of them are kept if the outbox
-    /// cannot be read.
+    /// Examines the decisions among the rows that meet the condition `expired`. Returns the physical locations of those whose
+    /// outbox row is gone, and removes the messages of the others. All of them are kept if the outbox cannot be read.
+    ///
+    /// Most rows are kept as they are, so they are not locked, which would write to their pages every hour. The statements that
+    /// use a location check its row again.
     pub(super) async fn obsolete_decisions(
         &self,
         expired: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<String>, Error> {
         let decisions = format!(
-            "select ctid::text as place, coalesce({}, message_id) as id from postrider.quarantine q
+            "select ctid::text as place, coalesce({}, message_id) as id, timestamp_s from postrider.quarantine q
              where {expired} and {IS_DECISION}",
             self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
         );
-        // The lock keeps the locations valid.
-        let lock = format!("{decisions} for update skip locked");
-        let all: Vec<String> = self.query(&lock, parameters, |row| Ok(row.try_get(0)?)).await?;
+        let all: Vec<String> = self.query(&decisions, parameters, |row| Ok(row.try_get(0)?)).await?;
         if all.is_empty() {
             return Ok(all);
         }
@@ -55,9 +55,8 @@ impl Transaction<'_> {
         let mut needed = Vec::new();
         for outbox in admin.outboxes(target, target.mapping()).await? {
             let statement = format!(
-                "with d as materialized ({decisions}) select d.place from d where exists (select from {} o where {})",
-                outbox.from(),
-                outbox.has_id("d.id")
+                "with d as materialized ({decisions}) select d.place from d where {}",
+                outbox.has_row("d.id", "d.timestamp_s")
             );
             admin.create_helper_functions(self.what, &statement).await?;
             needed.extend(self.query(&statement, parameters, |row| Ok(row.try_get::<_, String>(0)?)).await?);
@@ -72,8 +71,11 @@ impl Transaction<'_> {
         }
         let further = if self.schema >= SchemaLevel::ROUTES { ", further = null" } else { "" };
         let statement = format!(
-            "update postrider.quarantine set {WITHOUT_MESSAGE}{further}
-             where slot = $1 and ctid = any ($2::tid[]) and (body is not null or headers::text <> '{{}}' or outbox_row is not null)"
+            "update postrider.quarantine set {WITHOUT_MESSAGE}{further} where ctid = any (array(
+               select ctid from postrider.quarantine q
+               where slot = $1 and ctid = any ($2::tid[]) and {IS_DECISION}
+                 and (body is not null or headers::text <> '{{}}' or outbox_row is not null)
+               for update skip locked))"
         );
         self.execute(&statement, &[(&places, Type::TEXT_ARRAY)]).await.map(drop)
     }

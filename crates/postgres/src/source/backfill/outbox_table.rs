@@ -326,6 +326,26 @@ impl Outbox {
         }
     }
 
+    /// An SQL condition that holds if the table has a row with the id `text`. `unix_s` is a guess at the event's time, which
+    /// saves a look-up in every partition of the standard outbox if it is on the right day. Both are SQL expressions.
+    pub(crate) fn has_row(&self, text: &str, unix_s: &str) -> String {
+        let rows = format!("select from {} o where {}", self.from, self.has_id(text));
+        if self.name != TableName::default_outbox() {
+            // The id may have no index, so the planner must be free to join the tables.
+            return format!("exists ({rows})");
+        }
+        let anywhere = format!("exists ({rows} offset 0)");
+        if self.from.starts_with("only ") || self.find_column("occurred_at").is_none() {
+            return anywhere;
+        }
+        format!(
+            "(exists (
+               select from (select to_timestamp(floor(least(greatest({unix_s}, 0), 2e11) / 86400) * 86400) offset 0) guess (day),
+                 lateral ({rows} and o.occurred_at >= guess.day and o.occurred_at < guess.day + interval '1 day' offset 0) o)
+             or {anywhere})"
+        )
+    }
+
     /// Like [`Self::column`], but also resolves JSON paths and alternatives. Needs [`FUNCTIONS`].
     pub(crate) fn part(&self, role: Role) -> Option<String> {
         self.expression(&self.sources.get(role).column)

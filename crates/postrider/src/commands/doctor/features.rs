@@ -1,6 +1,8 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
-use postrider_postgres::{Admin, Error, Feature, RelayTarget, check_feature, rehearse_feature};
+use postrider_postgres::{
+    Admin, Error, Feature, RelayTarget, check_feature, check_partitions, rehearse_feature,
+};
 use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions, refused_canary_queue};
 
 use super::finding::{Finding, Level};
@@ -22,6 +24,15 @@ pub(super) async fn check_postgres(
         let why = "only postrider recover can repair a lost slot or a gap";
         findings.push(
             Finding::postgres(Code::Feature, Level::Warning, what, why).fix("set recover.auto = false"),
+        );
+    }
+    // A relay that prunes creates the partitions when it starts. The cause of an error is reported by another check.
+    if config.prune.older_than.is_none()
+        && let Ok(Some(problem)) = check_partitions(admin, target).await
+    {
+        findings.push(
+            Finding::postgres(Code::NoPartition, Level::Warning, problem.what, problem.why)
+                .fixes(problem.cure),
         );
     }
     let retention = config.prune.older_than.map(|older_than| build::retention(config, older_than));

@@ -319,6 +319,9 @@ findings! {
 130 EarlyEvents "early_events" "warning"
     "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early."
     "Change the column's type, or set `outbox.due`."
+140 NoPartition "partition_missing" "warning"
+    "The outbox has [daily partitions](retention.md#daily-partitions), but none for tomorrow, and the relay does not prune."
+    "Set `prune.older_than`, or run `postrider prune` every day."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

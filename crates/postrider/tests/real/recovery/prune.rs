@@ -307,3 +307,63 @@ async fn daily_partitions_are_created_ahead_and_dropped_when_expired() -> Result
     relay.expect_drain().await?;
     env.expect_delivery().await
 }
+
+mod versioned {
+    use super::*;
+
+    const WARNING: &str = "has no partition for tomorrow";
+
+    #[tokio::test]
+    async fn a_large_default_partition_is_reported_and_not_scanned_under_a_lock() -> Result<()> {
+        let env = TestEnv::uninitialized(Scope::shared("prune default").await?).await?;
+        env.execute(&std::fs::read_to_string(SCRIPT)?).await?;
+        env.execute(
+            "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+             select 'order', n, 'placed', to_json(repeat('x', 1000)) from generate_series(1, 2000) n",
+        )
+        .await?;
+        env.admin.expect(&["init"]).await?;
+        env.grant().await?;
+        let (report, _) = expect(&env.program, "doctor", 0).await?;
+        assert!(report.contains("PR-140") && report.contains(WARNING), "{report}");
+        let mut relay = env.start_relay().await?;
+        relay.wait_log(WARNING, LIMIT).await?;
+
+        let step = "select postrider.advance_outbox_partitions()";
+        let refused = env.execute(&format!("set local role postrider_writer; {step}")).await;
+        assert!(format!("{refused:?}").contains("permission denied"), "{refused:?}");
+        relay.expect_drain().await?;
+        // Autovacuum would make a step fail with a lock timeout.
+        env.execute("alter table postrider.outbox_default set (autovacuum_enabled = off)").await?;
+        let locks_and_scans = "select exists (select from pg_locks where pid = pg_backend_pid()
+              and relation = 'postrider.outbox_default'::regclass and mode = 'AccessExclusiveLock'),
+            pg_stat_get_xact_numscans('postrider.outbox_default'::regclass) > 0";
+        for (number, expected) in [(1, None), (2, Some((false, true))), (3, Some((true, false)))] {
+            // A session's counts include earlier transactions. The first step scans before it takes its lock.
+            let session = env.scope.connect().await?;
+            session
+                .batch_execute(&format!("begin; set local max_parallel_workers_per_gather = 0; {step}"))
+                .await?;
+            let row = session.query_one(locks_and_scans, &[]).await?;
+            assert!(expected.is_none_or(|expected| expected == (row.get(0), row.get(1))), "step {number}");
+            session.batch_execute("commit").await?;
+            env.write_event().await?;
+        }
+        let is_prepared = "select (to_regclass('postrider.outbox_' || to_char(now() + interval '3 days', 'YYYYMMDD')) is not null
+            and not exists (select from pg_constraint where conname = 'postrider_new_days'))::text";
+        assert_eq!(env.text(is_prepared).await?, "true");
+
+        // A caller was killed, and its constraint has expired.
+        env.execute(
+            "drop table postrider.outbox_default;
+             create table postrider.outbox_default partition of postrider.outbox default;
+             alter table postrider.outbox_default add constraint postrider_new_days
+               check (occurred_at < '2020-01-01Z' or occurred_at >= '2020-01-09Z' or postrider.has_expired('2019-12-31Z'))",
+        )
+        .await?;
+        env.write_at("'2020-01-02Z'", env.name()).await?;
+        expect(&env.admin, PRUNE, 0).await?;
+        assert_eq!(env.text(is_prepared).await?, "true");
+        Ok(())
+    }
+}

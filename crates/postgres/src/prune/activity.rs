@@ -1,0 +1,39 @@
+//! Reads the server's counts of changed rows, which tell a periodic task whether it can find anything new.
+//!
+//! The counts lag by some seconds, and can be reset or turned off. They may therefore postpone a task, but not prevent it.
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::coverage::table_array;
+use crate::sql::target::RelayTarget;
+
+const ACTIVITY: &str = include_str!("activity.sql");
+
+/// Running totals. Only the difference between two readings has a meaning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Activity {
+    /// Updated outbox rows.
+    pub outbox_updates: i64,
+    /// Changes after which a cancellation may be obsolete: deleted outbox rows, and new cancellations.
+    pub cancellation_changes: i64,
+    /// Changes after which a timer may be obsolete: calls that set or cancel one, and stored events that were sent or changed.
+    pub timer_changes: i64,
+    /// A value that changes when an outbox table or partition is created, dropped or truncated.
+    pub storage: i64,
+}
+
+impl Activity {
+    /// Reads the totals. This reads only the catalog.
+    pub async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
+        let statement = ACTIVITY.replace("$1", &table_array(target));
+        let rows = admin.query("read the statistics", Operation::Relay, &statement, &[]).await?;
+        Ok(rows.first().map_or_else(Self::default, |row| Self {
+            outbox_updates: row.get("outbox_updates"),
+            cancellation_changes: row.get("cancellation_changes"),
+            timer_changes: row.get("timer_changes"),
+            storage: row.get("storage"),
+        }))
+    }
+}
