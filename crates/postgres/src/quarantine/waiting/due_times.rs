@@ -117,10 +117,17 @@ async fn check_values(
             {
                 return Ok(None);
             }
+            // The event's time leads to its daily partition.
+            let has_partitions = outbox.name == TableName::default_outbox() && !table.starts_with("only ");
+            let same_time = if has_partitions {
+                " and o.occurred_at >= to_timestamp(q.timestamp_s) and o.occurred_at < to_timestamp(q.timestamp_s + 1) offset 0"
+            } else {
+                ""
+            };
             let statement = format!(
                 "select from (select * from postrider.quarantine where slot = $1 and state = {Scheduled}
                    order by due_at limit {SAMPLE}) q
-                 where exists (select from {table} o where {} and {due} > q.due_at) and not {CANCELLED} limit 1",
+                 where exists (select from {table} o where {} and {due} > q.due_at{same_time}) and not {CANCELLED} limit 1",
                 outbox.has_id("q.outbox_id")
             );
             let why = "the relay reads only inserts, so it keeps the original time; to postpone an event, use \
