@@ -141,16 +141,17 @@ async fn prune_keeps_a_cancellation_while_its_event_could_be_replayed() -> Resul
         occurred_at => now() + interval '1 hour', due_at => now() + interval '1 day')::text";
     let id = env.text(too_young).await?;
     env.execute(&format!("select postrider.cancel('{id}'), postrider.cancel('unknown')")).await?;
-    let left = "select concat_ws(' ', (select string_agg(id::text, ' ') from postrider.outbox),
+    let left =
+        "select concat_ws(' ', (select string_agg(id::text, ' ' order by occurred_at) from postrider.outbox),
         string_agg(outbox_id, ' ')) from postrider.cancellation";
-    eventually("only the cancelled event's rows", LIMIT, async || {
+    eventually("only the unknown id's cancellation to be deleted", LIMIT, async || {
         // A relay stores a checkpoint when it stops, and otherwise only every 30 seconds.
         let mut relay = env.start_relay().await?;
         env.execute("checkpoint").await?;
         env.wait_acknowledged().await?;
         relay.expect_drain().await?;
         expect(&env.admin, "prune --older-than 1s --yes", 0).await?;
-        Ok((env.text(left).await? == format!("{id} {id}")).then_some(()))
+        Ok((env.text(left).await? == format!("{pending} {id} {id}")).then_some(()))
     })
     .await?;
     assert_eq!(listed_ids(&env.admin, "scheduled list").await?, [pending]);
