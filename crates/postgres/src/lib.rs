@@ -54,15 +54,17 @@ pub use operator::find::{FoundEvents, FoundRow, RowProof};
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
 pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
-pub use operator::replay::{Replay, ReplayPlan};
+pub use operator::replay::{Replay, plan::ReplayPlan};
 #[doc(hidden)]
-pub use operator::replay::{ReplayTo, control::ReplaySupport};
+pub use operator::replay::{ReplayTo, control::ReplaySupport, location::RowLocation};
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
 #[doc(hidden)]
 pub use operator::stored_events::StoredEvent;
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
 #[doc(hidden)]
-pub use operator::{retire::UnsentEvents, scheduled::Cancellation, skipped::Skipped};
+pub use operator::{
+    retire::UnsentEvents, scheduled::Cancellation, scheduled::sample_pending, skipped::Skipped,
+};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
 pub use preflight::coverage::Coverage;
@@ -83,6 +85,8 @@ pub use prune::outbox::Pruned;
 #[doc(hidden)]
 pub use prune::{activity::Activity, partitions::check_partitions};
 pub use quarantine::Quarantine;
+#[doc(hidden)]
+pub use quarantine::rewrite::RebuiltMessage;
 #[doc(hidden)]
 pub use setup::other_tools::{PublishedTables, owner_backup_problem, published_tables};
 pub use setup::plan::Planned;

@@ -16,7 +16,7 @@ mod more_messages;
 mod next_batch;
 mod prune;
 pub(crate) mod rehearsal;
-mod rewrite;
+pub(crate) mod rewrite;
 mod store;
 mod text_encoding;
 mod waiting;
@@ -48,7 +48,7 @@ use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 use text_encoding::TextEncoding;
 
-pub(crate) use waiting::EVENT_OR_REPLAY_CANCELLED;
+pub(crate) use waiting::{CANCELLED, EVENT_OR_REPLAY_CANCELLED, looks_like_due_time};
 
 /// A dedicated connection for the quarantine tasks of one replication session.
 ///

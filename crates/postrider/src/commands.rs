@@ -16,6 +16,7 @@ mod prune;
 mod quarantine;
 mod queue;
 mod recover;
+mod remap;
 mod replay;
 mod selection;
 mod setup_progress;
@@ -26,10 +27,10 @@ mod tail;
 
 use std::process::ExitCode;
 
-use postrider_postgres::Admin;
+use postrider_postgres::{Admin, Server};
 
-use crate::config::{Config, build};
-use crate::output::notice;
+use crate::config::{Config, ConfigError, build};
+use crate::output::{notice, print_stderr};
 
 pub(crate) use completions::{completions, man};
 pub(crate) use doctor::doctor;
@@ -56,9 +57,15 @@ pub(crate) use tail::tail;
 /// The exit code for a usage error, such as a missing `--yes`. Nothing has been changed.
 const EXIT_USAGE: u8 = 2;
 
-/// Connects to the database at `postgres.url`.
+/// The settings for the database at `postgres.url`. Only the operator decides how long a command may take.
+fn server(config: &Config) -> Result<Server, ConfigError> {
+    Ok(build::server(config)?.without_deadlines(|what, waited| {
+        print_stderr(&format!("waiting for PostgreSQL to {what}: {} s so far", waited.as_secs()));
+    }))
+}
+
 async fn connect(config: &Config) -> anyhow::Result<Admin> {
-    Ok(Admin::connect(&build::server(config)?).await?)
+    Ok(Admin::connect(&server(config)?).await?)
 }
 
 fn exit_code(success: bool) -> ExitCode {

@@ -43,6 +43,8 @@ pub(super) struct Event {
     is_malformed: bool,
     is_filtered: bool,
     is_due: bool,
+    /// The last event that was written before it fell due.
+    due_after: Option<EventId>,
     /// The application has cancelled it before it was due.
     is_cancelled: bool,
     /// The application has cancelled the event after its due time. Such a cancellation is not guaranteed to take effect.
@@ -52,6 +54,12 @@ pub(super) struct Event {
 impl Event {
     fn is_timed(&self) -> bool {
         matches!(self.shape, Shape::Later | Shape::Timer)
+    }
+
+    /// Orders events by the later of their event time and their due time.
+    fn time(&self) -> (EventId, bool) {
+        let never = EventId(Label::MAX, usize::MAX);
+        (if self.is_timed() { self.due_after.unwrap_or(never) } else { self.id }, self.is_timed())
     }
 }
 
@@ -267,6 +275,7 @@ impl Model {
             is_malformed: shape == Shape::Malformed,
             is_filtered: shape == Shape::Filtered,
             is_due: false,
+            due_after: None,
             is_cancelled: false,
             is_cancelled_late: false,
         };
@@ -325,8 +334,9 @@ impl Model {
     fn change_database(&mut self, action: DatabaseAction) -> Accepted {
         match action {
             DatabaseAction::FallDue => {
+                let last = self.events.keys().next_back().copied();
                 for event in self.events.values_mut().filter(|event| event.is_timed() && !event.is_due) {
-                    event.is_due = true;
+                    (event.is_due, event.due_after) = (true, last);
                     self.touched.insert(event.id.0);
                 }
                 return possible(!self.touched.is_empty());

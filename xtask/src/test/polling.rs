@@ -60,6 +60,7 @@ const SECOND_TIER: &[&str] = &[
     "real monitoring::tail::tail_payload",
     "real monitoring::traces::quarantined",
     "real quarantine::end_to_end::",
+    "real quarantine::fired_timers::",
     "real recovery::backfill::existing_rows",
     "real recovery::own_poller::",
     "real recovery::replay::",

@@ -1,5 +1,6 @@
 //! The admin connection, which runs ordinary SQL on the server that the slot is streamed from.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::sql::checkpoint::Checkpoints;
 
 /// An SQL connection. Clones share it, and it closes when the last one is dropped.
 ///
-/// Every call has a timeout. Reconnect after an [`Error::Outage`].
+/// Every call has a timeout, except in an operator's command. Reconnect after an [`Error::Outage`].
 #[derive(Clone)]
 pub struct Admin(pub(crate) Arc<Session>);
 
@@ -59,6 +60,8 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this long without a call, a connection must answer a ping before it gets a call with a long timeout.
 const PING_AFTER: Duration = Duration::from_secs(1);
+/// The longest pause between two reports about a call without a deadline.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// Each rollback lets the competing transaction finish, so a few attempts are enough.
 const ROLLBACK_ATTEMPTS: u32 = 5;
 
@@ -194,7 +197,7 @@ impl Admin {
     ) -> Result<T, Error> {
         let call = self.0.idle.start_call();
         // A gateway that has forgotten the connection drops its packets, which looks like a slow statement.
-        if limit > QUERY_TIMEOUT && call.idle_before > PING_AFTER {
+        if limit > QUERY_TIMEOUT && call.idle_before > PING_AFTER && self.0.server.on_slow_call.is_none() {
             let ping = Box::pin(self.0.client.raw.batch_execute(""));
             self.await_answer(what, operation, QUERY_TIMEOUT, ping).await?;
         }
@@ -208,7 +211,12 @@ impl Admin {
         limit: Duration,
         answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, Error> {
-        match timeout(limit, self.0.driver.call(answer)).await {
+        let answer = self.0.driver.call(answer);
+        let answer = match self.0.server.on_slow_call {
+            Some(report) => Ok(Box::pin(report_while_waiting(answer, |waited| report(what, waited))).await),
+            None => timeout(limit, answer).await,
+        };
+        match answer {
             Ok(Answer { is_unreplicated: true, .. }) => {
                 Err(Error::outage(what, "it is committed, but no synchronous standby has confirmed it"))
             }
@@ -241,5 +249,18 @@ impl Admin {
             let fix = tokio::time::timeout(QUERY_TIMEOUT, lookup).await.ok().flatten();
             foreign.explain(what, &self.0.server.user, fix)
         })
+    }
+}
+
+/// Awaits `answer`, and calls `report` with the time waited so far at growing intervals.
+async fn report_while_waiting<T>(answer: impl Future<Output = T>, report: impl Fn(Duration)) -> T {
+    let (mut answer, mut waited) = (pin!(answer), Duration::ZERO);
+    loop {
+        let pause = waited.clamp(QUERY_TIMEOUT, REPORT_EVERY);
+        if let Ok(answer) = timeout(pause, &mut answer).await {
+            return answer;
+        }
+        waited += pause;
+        report(waited);
     }
 }

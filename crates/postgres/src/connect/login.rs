@@ -196,7 +196,15 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let client = SqlClient::new(client, pooled, session_settings::begin_with_local_settings());
+    let mut begin = session_settings::begin_with_local_settings();
+    if server.on_slow_call.is_some() {
+        let watch = session_settings::watch_client(pooled);
+        // A server on Windows refuses the setting.
+        if client.batch_execute(&watch).await.is_ok() {
+            begin = format!("{begin}; {watch}");
+        }
+    }
+    let client = SqlClient::new(client, pooled, begin);
     let logical = row.get(5);
     // Without a slot, the timeline matters only for choosing between hosts.
     let primary =

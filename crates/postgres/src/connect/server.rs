@@ -35,6 +35,8 @@ pub struct Server {
     pub(super) pooler_found: Arc<OnceLock<()>>,
     /// Whether the server is reached through Pgpool-II, once that has been asked. Clones share it.
     pub(crate) is_pgpool: Arc<OnceLock<bool>>,
+    /// See [`Self::without_deadlines`].
+    pub(super) on_slow_call: Option<fn(&str, Duration)>,
     /// Overrides any password in `settings`.
     password: Option<Password>,
     settings: Arc<Settings>,
@@ -89,6 +91,7 @@ impl Server {
             pooler_allowed: false,
             pooler_found: Arc::default(),
             is_pgpool: Arc::default(),
+            on_slow_call: None,
             password: None,
             settings: Arc::new(settings),
         })
@@ -105,6 +108,14 @@ impl Server {
     #[must_use]
     pub fn allow_pooler(self) -> Server {
         Server { pooler_allowed: true, ..self }
+    }
+
+    /// Lets statements run for as long as this process waits for them. While one is running, `on_slow_call` is called now
+    /// and then with its purpose and its duration. TCP keepalives still detect a lost server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_deadlines(self, on_slow_call: fn(&str, Duration)) -> Server {
+        Server { on_slow_call: Some(on_slow_call), ..self }
     }
 
     pub(crate) fn pooler_detected(&self) -> bool {

@@ -138,6 +138,16 @@ pub(crate) fn begin_with_local_settings() -> String {
     )
 }
 
+/// A statement that makes the server abort a later statement whose client has gone, however that client has ended.
+pub(crate) fn watch_client(is_local: bool) -> String {
+    let (name, value) = ("client_connection_check_interval", "100ms");
+    if is_local {
+        format!("select set_config('{name}', '{value}', true)")
+    } else {
+        format!("set {name} = '{value}'")
+    }
+}
+
 /// The startup options of a replication session on this major version.
 pub(crate) fn for_replication(version: u32) -> String {
     options(EVERYWHERE.iter().chain(&REPLICATION).chain((version >= 17).then_some(&STREAMED)))

@@ -1,11 +1,13 @@
 //! Removes the data of some events from the outbox, its archive and the quarantine, for `postrider erase`.
 
 use postrider_relay::Columns;
+use tokio_postgres::Row;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::events::EventFilter;
+use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::operator::requests::decision::Withdrawal;
 use crate::operator::spellings::canonical_uuid;
 use crate::operator::stored_events::IS_ERASED;
@@ -18,6 +20,7 @@ use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "erase the events";
+const LOCK_ATTEMPTS: u32 = 20;
 
 impl Admin {
     /// Deletes the matching rows of the outbox tables and the archive, or only counts them. Returns each table's name
@@ -45,8 +48,7 @@ impl Admin {
                 self.require_trusted_code(&table.name, Access::Delete).await?;
                 format!("with deleted as (delete {rows} returning 1) select count(*) from deleted")
             };
-            self.create_helper_functions(WHAT, &statement).await?;
-            let count = self.count(&statement).await.map_err(|error| {
+            let count = commit_separately(self, &statement).await.map_err(|error| {
                 let (name, role) = (&table.name, quoted(&self.0.server.user));
                 error.if_denied_on(&[&name.schema, &name.table], |problem| {
                     problem.why = format!("role {role} may not delete from {name}");
@@ -56,7 +58,7 @@ impl Admin {
                     ];
                 })
             })?;
-            counts.push((table.name.to_string(), count));
+            counts.push((table.name.to_string(), count[0].get::<_, i64>(0).cast_unsigned()));
         }
         Ok(counts)
     }
@@ -80,14 +82,15 @@ impl Admin {
             literal(target.slot()),
             table_array(target)
         );
-        let undelivered = self.count(&format!("select count(*) {rows} and q.state not in {FINAL}")).await?;
+        let undelivered = format!("select count(*) {rows} and q.state not in {FINAL}");
+        let undelivered = commit_separately(self, &undelivered).await?[0].get::<_, i64>(0).cast_unsigned();
         let result = if dry_run {
             "count(*)"
         } else {
             "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))"
         };
         let statement = format!("select {result} as rows, now() as at {rows}");
-        let result = self.retry_while_locked(WHAT, &statement, &[]).await.map_err(|error| {
+        let result = commit_separately(self, &statement).await.map_err(|error| {
             error.if_denied(|problem| {
                 let role = quoted(&self.0.server.user);
                 problem.why = format!("role {role} may not erase quarantined events");
@@ -129,8 +132,21 @@ impl Admin {
         );
         self.exists(WHAT, Operation::Operate, &statement, &[slot]).await
     }
+}
 
-    async fn count(&self, statement: &str) -> Result<u64, Error> {
-        Ok(self.retry_while_locked(WHAT, statement, &[]).await?[0].get::<_, i64>(0).cast_unsigned())
+/// Runs a statement, and repeats it after a lock timeout. The commit is sent only after the answer, so that the statement
+/// has no effect if the command ends meanwhile.
+async fn commit_separately(admin: &Admin, statement: &str) -> Result<Vec<Row>, Error> {
+    let mut attempts_left = LOCK_ATTEMPTS;
+    loop {
+        attempts_left -= 1;
+        admin.begin(WHAT).await?;
+        admin.create_helper_functions(WHAT, statement).await?;
+        let result = admin.query_within(WHAT, Operation::Relay, SCAN_TIMEOUT, statement, &[]).await;
+        let ended = admin.end(WHAT, if result.is_ok() { "commit" } else { "rollback" }).await;
+        match result {
+            Err(error) if attempts_left > 0 && error.is_conflict() => {}
+            result => return result.and_then(|rows| ended.map(|()| rows)),
+        }
     }
 }

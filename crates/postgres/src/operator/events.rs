@@ -19,7 +19,7 @@ pub struct EventFilter {
     pub ids: Vec<String>,
     pub aggregates: Vec<AggregateKey>,
     pub types: Vec<String>,
-    /// The earliest event time (inclusive), in any format that PostgreSQL accepts.
+    /// The earliest event time (inclusive), in any format that PostgreSQL accepts. A later due time takes its place.
     pub since: Option<String>,
     /// The latest event time (exclusive).
     pub until: Option<String>,
@@ -92,10 +92,27 @@ impl EventFilter {
             let all: Vec<String> = self.aggregates.iter().flat_map(AggregateKey::readings).map(one).collect();
             terms.push(format!("({})", all.join(" or ")));
         }
-        let time = outbox.time().unwrap_or_default();
-        terms.extend(self.since.iter().map(|since| format!("{time} >= {}::timestamptz", literal(since))));
-        terms.extend(self.until.iter().map(|until| format!("{time} < {}::timestamptz", literal(until))));
+        terms.extend(self.time_terms(&outbox.time().unwrap_or_default(), outbox.due_time().as_deref()));
         if terms.is_empty() { "true".to_owned() } else { terms.join(" and ") }
+    }
+
+    /// SQL conditions on the later of two times, written so that an index on each of them applies.
+    ///
+    /// Without `until`, a period that has begun ends now. It would otherwise include every pending timer.
+    pub(super) fn time_terms(&self, time: &str, due: Option<&str>) -> Vec<String> {
+        let timestamp = |text: &String| format!("{}::timestamptz", literal(text));
+        let since = self.since.as_ref().map(timestamp).map(|since| match due {
+            None => format!("{time} >= {since}"),
+            Some(due) if self.until.is_some() => format!("({time} >= {since} or {due} >= {since})"),
+            Some(due) => format!(
+                "({time} >= {since} or {due} between {since} and case when {since} > now() then 'infinity' else now() end)"
+            ),
+        });
+        let until = self.until.as_ref().map(timestamp).map(|until| match due {
+            None => format!("{time} < {until}"),
+            Some(due) => format!("{time} < {until} and ({due} < {until}) is not false"),
+        });
+        since.into_iter().chain(until).collect()
     }
 
     /// Checks that the table has ids if this filter names any. Generated ids exist only in messages and stored events.
@@ -186,7 +203,7 @@ impl Admin {
         let ordered = if filter.ids.is_empty() && filter.aggregates.is_empty() {
             order::last_in_order(outboxes, condition, limit)
         } else {
-            order::in_order(outboxes, condition)
+            order::by_due_time(outboxes, condition)
         };
         let statement = format!(
             "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",

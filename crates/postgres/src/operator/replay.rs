@@ -5,28 +5,25 @@
 //! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
 pub(crate) mod control;
-mod location;
-
-use std::collections::HashSet;
-use std::ops::Range;
+pub(crate) mod location;
+pub(crate) mod plan;
 
 use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
-use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use self::location::{RowLocation, from_locations, query_locations};
+use self::plan::ReplayPlan;
 use crate::connect::admin::Admin;
-
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::events::EventFilter;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::source::backfill::order;
+use crate::preflight::schema_level::SchemaLevel;
+use crate::quarantine::CANCELLED;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::records::Records;
 use crate::sql::quote::{comma_list, literal, quoted};
-use crate::sql::state::RowState::{Cancelled, Discarded, Parked};
-use crate::sql::state::{HAS_REPLAY_HEADER, IS_DECISION};
+use crate::sql::state::HAS_REPLAY_HEADER;
+use crate::sql::state::RowState::{Parked, Scheduled};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
@@ -40,41 +37,6 @@ pub struct Replay {
     pub since: Option<String>,
     /// The latest event time (exclusive).
     pub until: Option<String>,
-}
-
-/// The locations of the rows that a [`Replay`] selects, in sending order.
-#[derive(Clone, Debug, Default)]
-pub struct ReplayPlan {
-    outboxes: Vec<Outbox>,
-    rows: Vec<RowLocation>,
-    is_order_approximate: bool,
-}
-
-/// Requests per transaction.
-const BATCH: usize = 500;
-
-impl ReplayPlan {
-    /// The number of selected events.
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Whether the table lacks the evidence to send some aggregate's events in commit order.
-    pub fn is_order_approximate(&self) -> bool {
-        self.is_order_approximate
-    }
-
-    /// Whether no event was selected.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    /// Removes the rows with these indexes, and returns their number.
-    fn remove(&mut self, indexes: &HashSet<usize>) -> usize {
-        let mut numbers = 0..;
-        self.rows.retain(|_| numbers.next().is_some_and(|number| !indexes.contains(&number)));
-        indexes.len()
-    }
 }
 
 /// Where a replay sends its events.
@@ -119,94 +81,12 @@ impl Admin {
                 so consumers would treat replayed events as new ones";
             return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
-        let table = |outbox: &Outbox| {
-            format!(
-                "select e.number, e.approximate, {}
-                 from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
-                RowLocation::columns(outbox),
-                outbox.from(),
-                outbox.oid
-            )
-        };
-        let statement = format!(
-            "with e as materialized ({}) {} order by 1",
-            order::in_order(&outboxes, |outbox| filter.condition(outbox, columns)),
-            outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
-        );
-        self.create_helper_functions("look for the events", &statement).await?;
-        let found =
-            self.query_within("look for the events", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-        let found = found.map_err(|error| self.with_select_grants(error, &outboxes))?;
-        let is_order_approximate = found.iter().any(|row| row.get("approximate"));
-        Ok(ReplayPlan { outboxes, rows: found.iter().map(RowLocation::read).collect(), is_order_approximate })
+        ReplayPlan::read(self, outboxes, |outbox| filter.condition(outbox, columns)).await
     }
 
     /// Removes the rows that `filter` rejects from the plan, and returns their number.
     pub async fn filter_replay(&self, plan: &mut ReplayPlan, filter: &RowFilter) -> Result<usize, Error> {
-        let mut rejected = HashSet::new();
-        for outbox in &plan.outboxes {
-            let mut filtered = outbox.clone();
-            filtered.columns.retain(|column| filter.reads(&column.name));
-            let columns: Vec<_> =
-                filtered.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
-            let on_row = |number, row: &Row| {
-                if !filter.matches(&columns, &row.get::<_, Vec<_>>(1)) {
-                    rejected.insert(number);
-                }
-            };
-            self.scan_plan("apply outbox.only", plan, outbox, &filtered.bytes(self.0.encoding), on_row)
-                .await?;
-        }
-        Ok(plan.remove(&rejected))
-    }
-
-    /// Removes the events that an operator has cancelled from the plan. Returns their number, and the number of discarded
-    /// events, which stay in the plan.
-    #[doc(hidden)]
-    pub async fn apply_decisions(
-        &self,
-        target: &RelayTarget,
-        plan: &mut ReplayPlan,
-    ) -> Result<(usize, usize), Error> {
-        let Some(records) = Records::of(self, target).await? else { return Ok((0, 0)) };
-        let (mut cancelled, mut discarded) = (HashSet::new(), 0);
-        for outbox in &plan.outboxes {
-            let Some(records) = records.of_row(outbox) else { continue };
-            // Events that the application has cancelled are not excluded here, because the relay checks each copy before
-            // it sends it. The relay may not have marked their rows yet, so excluding them would make the counts depend
-            // on its progress.
-            let columns = format!(
-                "(select every(q.state = {Cancelled}) {records} and {IS_DECISION}
-                    and (q.state = {Discarded} or q.changed_by is not null))"
-            );
-            let on_row = |number, row: &Row| match row.get(1) {
-                Some(true) => _ = cancelled.insert(number),
-                Some(false) => discarded += 1,
-                None => {}
-            };
-            self.scan_plan("look for discarded events", plan, outbox, &columns, on_row).await?;
-        }
-        Ok((plan.remove(&cancelled), discarded))
-    }
-
-    /// Selects `columns` for the plan's rows of one table, and passes each result with its index in the plan. The columns
-    /// start at number 1.
-    async fn scan_plan(
-        &self,
-        what: &str,
-        plan: &ReplayPlan,
-        outbox: &Outbox,
-        columns: &str,
-        mut on_row: impl FnMut(usize, &Row),
-    ) -> Result<(), Error> {
-        let statement = format!("select e.at::oid, {columns} {}", from_locations(outbox));
-        self.create_helper_functions(what, &statement).await?;
-        for (number, batch) in plan.rows.chunks(BATCH).enumerate() {
-            for row in query_locations(self, what, &statement, batch).await? {
-                on_row(number * BATCH + row.get::<_, u32>(0) as usize - 1, &row);
-            }
-        }
-        Ok(())
+        plan.apply_filter(self, filter, &mut |_| {}).await
     }
 
     /// Adds the SELECT grants for the outbox tables to a privilege error.
@@ -237,9 +117,8 @@ impl Admin {
     ) -> Result<(u64, Lsn), Error> {
         let to = exchange.map_or(ReplayTo::OwnRoute, ReplayTo::Exchange);
         let mut submitted = 0;
-        for first in (0..plan.len()).step_by(BATCH) {
-            let rows = first..plan.len().min(first + BATCH);
-            submitted += self.submit_replay_rows(target, plan, rows, to, None).await?;
+        for number in 0..plan.pages() {
+            submitted += self.submit_replay_rows(target, plan, &plan.page(number).await?, to, None).await?;
             on_progress(submitted);
         }
         Ok((submitted, self.source_end(target.slot()).await?))
@@ -252,35 +131,20 @@ impl Admin {
         &self,
         target: &RelayTarget,
         plan: &ReplayPlan,
-        rows: Range<usize>,
+        rows: &[RowLocation],
         to: ReplayTo<'_>,
         id: Option<i64>,
     ) -> Result<u64, Error> {
         let what = "submit the replay requests";
-        let statement = insert(target, &plan.outboxes, to, id);
+        let statement = insert(target, plan, to, id);
         self.begin(what).await?;
-        let inserted = query_locations(self, what, &statement, &plan.rows[rows]).await?;
+        let inserted = query_locations(self, what, &statement, rows).await?;
         let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
         let delete = "delete from postrider.command where id = any($1)";
         self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
             .await?;
         self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, self.0.client.end("commit")).await?;
         Ok(ids.len() as u64)
-    }
-
-    /// Returns the sizes of the next few rows of the plan from `first` on, as text. A deleted row has size 0.
-    #[doc(hidden)]
-    pub async fn replay_row_sizes(&self, plan: &ReplayPlan, first: usize) -> Result<Vec<usize>, Error> {
-        let rows = &plan.rows[first..plan.len().min(first + BATCH)];
-        let mut sizes = vec![0; rows.len()];
-        for outbox in &plan.outboxes {
-            let statement =
-                format!("select e.at::oid, octet_length(row(o.*)::text)::oid {}", from_locations(outbox));
-            for row in query_locations(self, "measure the events", &statement, rows).await? {
-                sizes[row.get::<_, u32>(0) as usize - 1] = row.get::<_, u32>(1) as usize;
-            }
-        }
-        Ok(sizes)
     }
 
     /// Counts the replayed events that were quarantined at or after this position.
@@ -309,7 +173,7 @@ impl Admin {
 }
 
 /// Builds the INSERT of the requests, for [`query_locations`].
-fn insert(target: &RelayTarget, outboxes: &[Outbox], to: ReplayTo<'_>, id: Option<i64>) -> String {
+fn insert(target: &RelayTarget, plan: &ReplayPlan, to: ReplayTo<'_>, id: Option<i64>) -> String {
     let id = id.map_or_else(String::new, |id| format!("'id', {id},"));
     let destination = match to {
         ReplayTo::OwnRoute => "'exchange', null".to_owned(),
@@ -320,7 +184,7 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], to: ReplayTo<'_>, id: Optio
         let TableName { schema, table } = &outbox.name;
         format!(
             "select e.at, jsonb_build_object({id} 'slot', {}, 'table', jsonb_build_array({}, {}),
-               {destination}, 'columns', (
+               {destination}, 'fired', {}, 'columns', (
                  select jsonb_agg(jsonb_build_array(c.name, c.type, c.cell) order by c.at)
                  from unnest(array[{}]::text[], array[{}]::bigint[], {}) with ordinality c(name, type, cell, at)))
                as argument
@@ -328,16 +192,38 @@ fn insert(target: &RelayTarget, outboxes: &[Outbox], to: ReplayTo<'_>, id: Optio
             literal(target.slot()),
             literal(schema),
             literal(table),
+            has_fired(target, outbox).filter(|_| plan.schema >= SchemaLevel::SCHEDULING).as_deref().unwrap_or("false"),
             comma_list(outbox.columns.iter().map(|column| literal(&column.name))),
             outbox.type_ids(),
             outbox.cells(),
             from_locations(outbox)
         )
     };
-    let tables: Vec<String> = outboxes.iter().map(table).collect();
+    let tables: Vec<String> = plan.outboxes.iter().map(table).collect();
     format!(
         "insert into postrider.command (verb, argument)
          select 'replay', e.argument from ({}) e order by e.at returning id",
         tables.join(" union all ")
     )
+}
+
+/// An SQL condition that holds if the row `o` is due and no cancellation applies to it. Returns `None` if the table has
+/// no due time.
+///
+/// The relay sends such a copy like any other. It stores the remaining ones as scheduled rows, and checks them when they
+/// are due. The row `q` here stands for the stored copy, or for the original if that is still pending, because any
+/// cancellation stops a pending event.
+fn has_fired(target: &RelayTarget, outbox: &Outbox) -> Option<String> {
+    let (due, id, slot) = (outbox.due_time()?, outbox.id_text()?, literal(target.slot()));
+    let written = if outbox.inserted_us().is_some() { outbox.written_time() } else { "null".to_owned() };
+    Some(format!(
+        "case when {due} <= now() then (
+           select not {CANCELLED} from (
+             select {id} as outbox_id, {slot}::text as slot, coalesce({written}, now()) as committed_at, {due} as due_at,
+               case when not exists (
+                 select from (select * from postrider.quarantine where outbox_id = {id} offset 0) p
+                 where p.slot = {slot} and p.state = {Scheduled} and p.replay_id is null) then 0 end as replay_id
+             offset 0) q)
+         else false end"
+    ))
 }

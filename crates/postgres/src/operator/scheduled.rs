@@ -67,6 +67,14 @@ impl Admin {
     }
 }
 
+/// Returns the positions of some pending events: those that are due first, and those that were stored first.
+#[doc(hidden)]
+pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, Error> {
+    let rows =
+        admin.query_quarantine(WHAT, include_str!("scheduled/sample.sql"), &Condition::of_slot(slot)).await?;
+    rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+}
+
 /// The result of [`Cancellation::run`].
 #[doc(hidden)]
 #[derive(Clone, Debug)]

@@ -49,7 +49,7 @@ pub struct StoredEvent {
 }
 
 impl EventFilter {
-    /// An SQL condition on the quarantine row `q`. Times apply to the commit.
+    /// An SQL condition on the quarantine row `q`. Times apply to the commit, or to a later due time.
     pub(crate) fn stored_condition(&self) -> String {
         let mut terms = vec!["true".to_owned()];
         if !self.ids.is_empty() {
@@ -74,11 +74,7 @@ impl EventFilter {
         if !self.types.is_empty() {
             terms.push(format!("q.event_type = any ({})", text_array(&self.types)));
         }
-        terms.extend(
-            self.since.iter().map(|time| format!("q.committed_at >= {}::timestamptz", literal(time))),
-        );
-        terms
-            .extend(self.until.iter().map(|time| format!("q.committed_at < {}::timestamptz", literal(time))));
+        terms.extend(self.time_terms("q.committed_at", Some("q.due_at")));
         terms.join(" and ")
     }
 }

@@ -7,6 +7,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::preflight::untrusted_code::Access;
+use crate::quarantine::looks_like_due_time;
 use crate::source::backfill::frames;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::target::TableName;
@@ -34,6 +35,14 @@ pub struct TableColumn {
     pub not_null: bool,
     /// Whether the column alone is the primary key.
     pub is_key: bool,
+}
+
+impl TableColumn {
+    /// Whether the column has a usual name of a due time, about which the relay warns unless `outbox.due` is set.
+    #[doc(hidden)]
+    pub fn looks_like_due_time(&self) -> bool {
+        looks_like_due_time(&self.name)
+    }
 }
 
 /// Groups the types that the mapping treats alike.

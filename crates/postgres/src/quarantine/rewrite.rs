@@ -1,4 +1,4 @@
-//! Replaces the message of a quarantine row, for `postrider quarantine retry --remap`. It changes only the columns
+//! Compares or replaces the message of a stored event, for the commands that rebuild messages. It changes only the columns
 //! that `postrider_operator` may update.
 
 use std::collections::BTreeMap;
@@ -13,27 +13,39 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::sql::position;
-use crate::sql::state::UNDELIVERED;
 
-const ROUTE: &str = "exchange = $4, routing_key = $5";
-const REST: &str =
-    "message_id = $6, event_type = $7, correlation_id = $8, content_type = $9, timestamp_s = $10,
-    headers = $11::json, further = $12::json, body = $13";
+/// The message that the current configuration gives a stored event.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct RebuiltMessage {
+    pub position: Position,
+    pub message: StoredMessage,
+    /// Whether only the exchange and the routing key are known.
+    pub is_route_only: bool,
+}
 
-impl Admin {
-    /// Stores `message`, or only its exchange and routing key, in an undelivered row. Returns false if there is no
-    /// such row, or if the database cannot represent the message.
-    #[doc(hidden)]
-    pub async fn rewrite_message(
-        &self,
-        slot: &str,
-        position: Position,
-        message: &StoredMessage,
-        route_only: bool,
-    ) -> Result<bool, Error> {
-        let (lsn, index) = position::of(position);
+impl RebuiltMessage {
+    /// Stores the message in its row. Returns false if the event is no longer quarantined or scheduled, or if the database
+    /// cannot represent the message.
+    pub async fn store(&self, admin: &Admin, slot: &str) -> Result<bool, Error> {
+        let statement = if self.is_route_only {
+            include_str!("rewrite/route.sql")
+        } else {
+            include_str!("rewrite/message.sql")
+        };
+        self.finds_row(admin, slot, "store the rebuilt message", statement).await
+    }
+
+    /// Whether the row has another message. If only the route is known, only the exchange is compared, because outbox rows
+    /// often set their own routing keys.
+    pub async fn differs(&self, admin: &Admin, slot: &str) -> Result<bool, Error> {
+        self.finds_row(admin, slot, "compare a stored message", include_str!("rewrite/differs.sql")).await
+    }
+
+    async fn finds_row(&self, admin: &Admin, slot: &str, what: &str, statement: &str) -> Result<bool, Error> {
+        let (message, (lsn, index)) = (&self.message, position::of(self.position));
         let timestamp_s = message.timestamp_s.map(|seconds| i64::try_from(seconds).unwrap_or(i64::MAX));
-        let all: [Parameter<'_>; 13] = [
+        let parameters: [Parameter<'_>; 14] = [
             (&slot, Type::TEXT),
             (&lsn, Type::PG_LSN),
             (&index, Type::INT8),
@@ -47,16 +59,9 @@ impl Admin {
             (&headers::write(&message.headers, &message.bad_headers, &BTreeMap::new()), Type::TEXT),
             (&more_messages::write(&message.further), Type::TEXT),
             (&message.body.as_deref(), Type::BYTEA),
+            (&self.is_route_only, Type::BOOL),
         ];
-        let (columns, parameters) =
-            if route_only { (ROUTE.to_owned(), &all[..5]) } else { (format!("{ROUTE}, {REST}"), &all[..]) };
-        // An automatic retry may have released the row meanwhile.
-        let statement = format!(
-            "update postrider.quarantine set {columns}
-             where slot = $1 and commit_lsn = $2 and index = $3 and state in {UNDELIVERED} returning 1"
-        );
-        let what = "store the rebuilt message";
-        match self.query_within(what, Operation::Operate, BATCH_TIMEOUT, &statement, parameters).await {
+        match admin.query_within(what, Operation::Operate, BATCH_TIMEOUT, statement, &parameters).await {
             Err(error) if error.is_about_a_value() => Ok(false),
             rows => Ok(!rows?.is_empty()),
         }

@@ -17,8 +17,8 @@ use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 use crate::sql::text::{Sql, sql};
 
-pub(super) use cancel::CANCELLED;
-pub(crate) use cancel::EVENT_OR_REPLAY_CANCELLED;
+pub(crate) use cancel::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
+pub(crate) use due_times::looks_like_due_time;
 pub(super) use survey::request_row;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty

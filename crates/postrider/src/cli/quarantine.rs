@@ -56,6 +56,13 @@ pub(crate) enum Scheduled {
     },
     /// Publish pending events now, before they are due
     Send(RequestArgs),
+    /// Rebuild the messages of pending events with the current configuration
+    Remap {
+        #[command(flatten)]
+        output: Output,
+        #[command(flatten)]
+        filter: Filter,
+    },
     /// Cancel pending events so that they are never published
     Cancel {
         /// Confirm that consumers will not receive these events

@@ -25,9 +25,12 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
     let mut table = admin.describe_table(name).await?;
     let mut proposal = Proposal::default();
     proposal.set("table", name.to_string(), "");
-    if let Some(preset) = matching_preset(&table) {
+    if let Some((preset, has_due)) = matching_preset(&table) {
         let comment = format!("guess: the columns match; see `postrider config --preset {preset}`");
         proposal.set("preset", preset, &comment);
+        if !has_due {
+            proposal.guess_due(&table);
+        }
     } else {
         if let Err(error) = admin.read_recent_rows(&mut table, SAMPLE_ROWS).await {
             notice(&format!("using only column names and types: {error}"));
@@ -48,12 +51,13 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
     Ok(exit_code(proposal.decisions.is_empty()))
 }
 
-/// Returns the first preset whose required columns all exist.
-fn matching_preset(table: &TableSample) -> Option<&'static str> {
-    OUTBOX_PRESETS.iter().copied().filter(|preset| *preset != "none").find(|preset| {
+/// Returns the first preset whose required columns all exist, and whether it sets `outbox.due`.
+fn matching_preset(table: &TableSample) -> Option<(&'static str, bool)> {
+    OUTBOX_PRESETS.iter().copied().filter(|preset| *preset != "none").find_map(|preset| {
         let sources = Sources { set: vec![format!("outbox.preset={preset}")], ..Sources::default() };
         let mapping = build::mapping(&sources.load().expect("built-in presets are valid").config);
-        let signature = SIGNATURES.into_iter().filter(|(name, _)| name == preset).map(|(_, column)| column);
-        mapping.required_columns().into_iter().chain(signature).all(|column| table.column(column).is_some())
+        let signature = SIGNATURES.into_iter().filter(|(name, _)| *name == preset).map(|(_, column)| column);
+        let mut required = mapping.required_columns().into_iter().chain(signature);
+        required.all(|column| table.column(column).is_some()).then_some((preset, mapping.due.is_some()))
     })
 }

@@ -2,7 +2,6 @@
 //!
 //! Rows are fetched and printed in pages, so memory use does not depend on the size of the table.
 
-mod remap;
 mod request;
 mod scheduled;
 mod show;
@@ -13,7 +12,7 @@ use std::process::ExitCode;
 use postrider_postgres::{Admin, Filter, ParkedEvent, SubmittedRequest};
 use postrider_relay::{OperatorAction, Position};
 
-use super::{connect, selection};
+use super::{connect, remap, selection};
 use crate::cli;
 use crate::config::{Config, build};
 use crate::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
@@ -28,7 +27,8 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         let admin = connect_for(config, &filter).await?;
         SubmittedRequest::check_possible(&admin, &build::target(config)?).await?;
         if remap {
-            remap::remap(&admin, config, &filter).await?;
+            admin.require_current_schema().await?;
+            remap::remap(&admin, config, &admin.retried_positions(slot, &filter).await?).await?;
         }
         request::report(&admin, action, &admin.submit(slot, action, &filter).await?, args).await
     };

@@ -17,6 +17,7 @@ use super::backfill::APPROXIMATE_ORDER;
 use super::{connect, exit_code, selection};
 use crate::cli::Replay;
 use crate::config::{Config, build};
+use crate::output::progress::Progress;
 use crate::output::table::count;
 use crate::output::{notice, print, print_json};
 
@@ -72,10 +73,16 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     let filter = selection::resolve(&admin, &replay.filter).await?;
     let mut found = admin.plan_replay_of(&target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
-        Some(only) if !replay.include_filtered => admin.filter_replay(&mut found, &only).await?,
+        Some(only) if !replay.include_filtered => {
+            let mut progress = Progress::begin("rows compared with outbox.only", found.len() as u64);
+            found.apply_filter(&admin, &only, &mut |done| progress.set_done(done)).await?
+        }
         _ => 0,
     };
-    let (withdrawn, discarded) = admin.apply_decisions(&target, &mut found).await?;
+    let mut progress = Progress::begin("events checked for decisions", found.len() as u64);
+    let (withdrawn, discarded) =
+        found.apply_decisions(&admin, &target, &mut |done| progress.set_done(done)).await?;
+    drop(progress);
     if discarded > 0 {
         notice(&format!(
             "the selection includes {}, which a replay sends after all",

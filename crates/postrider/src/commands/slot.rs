@@ -24,7 +24,7 @@ use crate::run::recovery::named_slot::NamedSlot;
 use crate::run::recovery::plan::{Policy, Step};
 
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
-    let server = build::server(config)?;
+    let server = super::server(config)?;
     let configured = &config.postgres.slot;
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| configured.clone());
     match command {

@@ -5,6 +5,8 @@ use crate::message::{MappingError, Reason};
 use crate::outbox::{Cell, Row, Timestamp};
 
 const SECOND_US: i64 = 1_000_000;
+/// How far the application's clock may be ahead of the database's.
+const CLOCK_SKEW_US: i64 = SECOND_US;
 
 impl Mapping {
     /// The row's due time in microseconds since the Unix epoch, or `None` for an ordinary event. `i64::MAX` is
@@ -13,6 +15,9 @@ impl Mapping {
     /// A row is scheduled if it is due after its commit. For a copy in a backfill or a replay, the time of the insert,
     /// or else that of the event, stands in for the commit. A cancellation therefore still applies when the due time has
     /// passed meanwhile.
+    ///
+    /// An application may write its own "now" into both the due time and the event's time. If its clock is a little ahead,
+    /// that row is still an ordinary event.
     pub(super) fn due(&self, row: &Row<'_>, is_copy: bool) -> Result<Option<i64>, MappingError> {
         let mut latest = None;
         for cell in self.due_cells(row) {
@@ -75,7 +80,8 @@ impl Mapping {
             }
         };
         let has_seq = row.aggregate_seq.text().is_ok_and(|seq| seq.is_some());
-        if due_us <= written_us || (has_seq && due_us <= self.committed_us) {
+        let is_immediate = Some(due_us) <= occurred_us && due_us <= written_us.saturating_add(CLOCK_SKEW_US);
+        if due_us <= written_us || is_immediate || (has_seq && due_us <= self.committed_us) {
             Ok(None)
         } else if !self.schedules {
             refuse("schedules the event for later")
@@ -168,6 +174,18 @@ mod tests {
         assert_eq!(due("events", &[("due_at", "infinity")], false), Ok(None), "another table");
         let numbered = due("outbox", &[("due_at", "infinity"), ("aggregate_seq", "1")], false);
         assert_eq!(numbered, Err(Reason::Scheduled));
+    }
+
+    #[test]
+    fn a_row_that_is_due_at_its_own_time_is_ordinary_if_the_clocks_nearly_agree() {
+        let at = |due_at: &str, occurred_at: &str| {
+            let [due_at, occurred_at] =
+                [due_at, occurred_at].map(|second| format!("1970-01-01 00:01:{second}+00"));
+            due("outbox", &[("due_at", &due_at), ("occurred_at", &occurred_at)], false)
+        };
+        assert_eq!((at("40.05", "40.05"), at("41", "50")), (Ok(None), Ok(None)));
+        assert_eq!(at("40.05", "40.04"), Ok(Some(100_050_000)));
+        assert_eq!(at("41.5", "41.5"), Ok(Some(101_500_000)));
     }
 
     #[test]

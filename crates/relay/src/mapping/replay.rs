@@ -65,7 +65,8 @@ impl Mapping {
         };
         let origin =
             ReplayOrigin { slot: replay.slot, id: replay.id, is_redirected: replay.exchange.is_some() };
-        EventRow { result, replay: Some(origin), ..row }
+        let (due_us, inserted_us) = if replay.fired { (None, None) } else { (row.due_us, row.inserted_us) };
+        EventRow { result, due_us, inserted_us, replay: Some(origin), ..row }
     }
 
     /// Adds the replay header and applies the redirection, if any.

@@ -63,6 +63,9 @@ pub(crate) struct Replay {
     /// The id of the `start_replay` request. Earlier releases do not write one.
     #[serde(default)]
     pub(crate) id: Option<i64>,
+    /// The row's due time has passed and its event was not cancelled, so the copy is an ordinary event.
+    #[serde(default)]
+    pub(crate) fired: bool,
 }
 
 /// A parsed row of the command table.

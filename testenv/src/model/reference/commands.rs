@@ -136,8 +136,9 @@ impl Model {
             .filter(|item| !item.is_replay)
             .map(|item| (item.event, item.clone()))
             .collect();
-        let (withdrawn, rows): (Vec<_>, Vec<_>) =
+        let (withdrawn, mut rows): (Vec<_>, Vec<_>) =
             rows.into_iter().partition(|event| originals[&event.id].is_withdrawn);
+        rows.sort_by_key(|event| event.time());
         let discarded = rows.iter().filter(|event| originals[&event.id].state == State::Discarded).count();
         self.report.counts.extend([("/events", rows.len()), ("/filtered", filtered.len())]);
         // Earlier releases lack these keys.

@@ -37,6 +37,8 @@ pub(in crate::model) struct Item {
     /// `None` for an item that is outside its aggregate's order.
     pub(super) key: Option<OrderKey>,
     pub(super) is_malformed: bool,
+    /// It waits for its due time, outside its aggregate's order. The copy of a timer that has fired does not.
+    pub(super) is_timed: bool,
     /// The source will not send the item again.
     pub(super) is_acknowledged: bool,
     /// It has failed under the scope `halt`.
@@ -61,8 +63,8 @@ impl Item {
         } else {
             OrderKey::Aggregate(self.destination, event.aggregate)
         };
-        self.key = (!event.is_timed()).then_some(key);
-        self.reason = if event.is_timed() { Reason::Scheduled } else { Reason::Follower };
+        self.key = (!self.is_timed).then_some(key);
+        self.reason = if self.is_timed { Reason::Scheduled } else { Reason::Follower };
     }
 }
 
@@ -151,6 +153,7 @@ impl Relay {
             destination,
             key: None,
             is_malformed: event.is_malformed,
+            is_timed: event.is_timed() && !(is_replay && event.is_due),
             is_acknowledged: false,
             is_halting: false,
             was_delivered: false,
@@ -232,7 +235,7 @@ impl Relay {
         for item in self.items.iter_mut().filter(|item| item.state == State::Unread) {
             item.state = match item.is_discarded {
                 true => State::Discarded,
-                false if events[&item.event].is_timed() => State::Scheduled,
+                false if item.is_timed => State::Scheduled,
                 false => State::Outstanding,
             };
         }

@@ -14,9 +14,12 @@ use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::source::backfill::outbox_table::Outbox;
 
 /// Identifies an outbox row.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub(super) struct RowLocation {
-    table: u32,
+pub struct RowLocation {
+    /// The row's place in its plan.
+    pub(super) index: usize,
+    pub(super) table: u32,
     /// The partition that stores the row, or the table itself.
     relation: u32,
     ctid: String,
@@ -33,8 +36,9 @@ impl RowLocation {
         )
     }
 
-    pub(super) fn read(row: &Row) -> Self {
+    pub(super) fn read(index: usize, row: &Row) -> Self {
         Self {
+            index,
             table: row.get("outbox"),
             relation: row.get("relation"),
             ctid: row.get("place"),
@@ -89,5 +93,6 @@ pub(super) async fn query_locations(
         (&xmins, Type::TEXT_ARRAY),
         (&ids, Type::TEXT_ARRAY),
     ];
+    admin.create_helper_functions(what, statement).await?;
     admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
 }

@@ -21,7 +21,7 @@ use crate::sql::text::{Sql, sql};
 /// due time, or if it stopped the original event. If the id was reused, earlier events with that id are ignored.
 ///
 /// The hash is bounded instead of compared, so that only the index `cancellation_latest` provides the order.
-pub(in crate::quarantine) static CANCELLED: Sql = sql! {"coalesce((
+pub(crate) static CANCELLED: Sql = sql! {"coalesce((
   select not c.reused from postrider.cancellation c
   where hashtextextended(c.outbox_id, 0) between hashtextextended(q.outbox_id, 0) and hashtextextended(q.outbox_id, 0)
     and c.outbox_id = q.outbox_id

@@ -54,7 +54,7 @@ impl Admin {
                         problems.extend(check_values(self, target, &outbox, column).await?);
                     }
                 } else if due.is_empty()
-                    && looks_like_due_time(column)
+                    && looks_like_due_time(&column.name)
                     && !target.columns().contains(&column.name)
                 {
                     let why = "the relay sends events at once, unless outbox.due names their due time";
@@ -71,8 +71,8 @@ fn problem(table: &TableName, column: &str, what: &str, why: &str) -> FatalProbl
     FatalProblem::new(Reason::MissingColumn, format!("the column {column:?} of {table} {what}"), why)
 }
 
-fn looks_like_due_time(column: &Column) -> bool {
-    let name = column.name.to_lowercase().replace('_', "");
+pub(crate) fn looks_like_due_time(column: &str) -> bool {
+    let name = column.to_lowercase().replace('_', "");
     DUE_NAMES.split(' ').any(|usual| usual == name)
 }
 

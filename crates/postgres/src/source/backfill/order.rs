@@ -9,6 +9,8 @@
 //!    before they insert.
 //! 4. A numeric id that the application assigns, the event time, the transaction id and the physical location. These
 //!    only approximate commit order, because a transaction can take them before it waits for a lock.
+//!
+//! A timer is sent at its due time instead. [`by_due_time`] puts it there, among the event times of the other rows.
 
 use postrider_relay::Role;
 
@@ -23,6 +25,32 @@ use crate::sql::quote::{double_quoted, literal};
 ///
 /// Different aggregates are interleaved by event time, as are the rows of tables that use different sequences.
 pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
+    numbered(outboxes, condition, |_| "null".to_owned())
+}
+
+/// Like [`in_order`], but a timer has the place of its due time.
+pub(crate) fn by_due_time(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
+    numbered(outboxes, condition, timer_time)
+}
+
+/// An SQL expression for the due time of the row `o` if the relay has scheduled it, and NULL otherwise.
+///
+/// The commit time is unknown, so a row that was due within a moment of its insert counts as an ordinary event.
+fn timer_time(outbox: &Outbox) -> String {
+    let Some(due) = outbox.due_time() else { return "null".to_owned() };
+    let (written, time) = (outbox.written_time(), outbox.time().unwrap_or_else(|| "null".to_owned()));
+    format!(
+        "case when {due} > {written} + interval '100 ms' and {} is null
+           and ({due} <= ({time})::timestamptz and {due} <= {written} + interval '1 s') is not true then {due} end",
+        outbox.column(Role::AggregateSeq).as_deref().unwrap_or("null")
+    )
+}
+
+fn numbered(
+    outboxes: &[Outbox],
+    condition: impl Fn(&Outbox) -> String,
+    fires: fn(&Outbox) -> String,
+) -> String {
     let has_commit_times = outboxes.iter().all(|outbox| outbox.order.commit_times.is_some());
     let sequence = |outbox: &Outbox| outbox.order.serial.as_ref().map(|(_, sequence)| *sequence);
     let has_one_sequence =
@@ -41,7 +69,7 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
             "select {}::oid as outbox, o.tableoid as relation, o.ctid as place, o.xmin as xid,
                ({})::text as type, ({})::text as id, ({})::numeric as seq, ({})::timestamptz as at,
                ({committed})::timestamptz as committed, {is_verified} as verified, ({})::numeric as nr,
-               {is_serial} as serial, {}::bigint as series
+               {is_serial} as serial, {}::bigint as series, ({})::timestamptz as fires
              from {} o where {}",
             outbox.oid,
             outbox.value(Role::AggregateType),
@@ -50,6 +78,7 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
             outbox.time().as_deref().unwrap_or("null"),
             number.as_deref().unwrap_or("null"),
             sequence(outbox).filter(|_| !has_commit_times).unwrap_or(0),
+            fires(outbox),
             outbox.from(),
             condition(outbox)
         )
@@ -60,23 +89,23 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
         "select r.outbox, r.relation, r.place, r.xid, r.approximate,
            row_number() over (order by r.reached nulls first, r.type, r.id, r.run, r.nth) as number
          from (
-           select r.*, max(r.at) over run as reached, row_number() over run as nth,
-             r.several and not r.sequenced
+           select r.*, max(coalesce(r.fires, r.at)) over run as reached, row_number() over run as nth,
+             r.several and not r.sequenced and r.fires is null
                and (r.mixed or not (r.verified or (r.serial and r.nr is not null))) as approximate
            from (
              select r.*, count(*) over aggregate > 1 as several, every(r.seq is not null) over aggregate as sequenced,
                min(r.series) over aggregate <> max(r.series) over aggregate as mixed,
-               case when every(r.seq is not null) over aggregate then 0 else r.series end as run
-             from ({}) r window aggregate as (partition by r.type, r.id)) r
+               case when r.fires is not null then -1 when every(r.seq is not null) over aggregate then 0 else r.series end as run
+             from ({}) r window aggregate as (partition by r.type, r.id, r.fires is null)) r
            window run as (partition by r.type, r.id, r.run
-             order by case when r.sequenced then r.seq end, r.committed nulls first, r.nr nulls first,
+             order by r.fires, case when r.sequenced then r.seq end, r.committed nulls first, r.nr nulls first,
                r.seq nulls first, r.at nulls first, {}, r.relation, r.place)) r",
         tables.join(" union all "),
         full_xid("r.xid")
     )
 }
 
-/// Like [`in_order`], but only the last `limit` rows are certain to be included, and their numbers are smaller.
+/// Like [`by_due_time`], but only the last `limit` rows are certain to be included, and their numbers are smaller.
 ///
 /// Sorting every matching row is slow. The last rows belong to the aggregates that have the latest event times, so only
 /// those aggregates are sorted.
@@ -91,7 +120,8 @@ pub(crate) fn last_in_order(
     let table = |outbox: &Outbox| {
         let ([kind, id], time) = (aggregate(outbox), outbox.time().unwrap_or_else(|| "null".to_owned()));
         format!(
-            "select ({time})::timestamptz as at, {kind} as type, {id} as id from {} o where {}",
+            "select coalesce({}, ({time})::timestamptz) as at, {kind} as type, {id} as id from {} o where {}",
+            timer_time(outbox),
             outbox.from(),
             condition(outbox)
         )
@@ -109,7 +139,7 @@ pub(crate) fn last_in_order(
            from (select * from ({}) r order by at desc nulls last, type desc, id desc limit {limit}) r)
          {}",
         outboxes.iter().map(table).collect::<Vec<_>>().join(" union all "),
-        in_order(outboxes, is_latest)
+        by_due_time(outboxes, is_latest)
     )
 }
 

@@ -9,14 +9,13 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use super::routing::{self, Destinations};
 use super::versions;
-use crate::commands::{column_types, connect};
+use crate::commands::{column_types, connect, remap, server};
 use crate::config::{Config, build};
 use crate::metrics::Side;
 
 /// Checks the database and collects the `destinations` of its events. A connection failure is returned as a finding.
 pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> Vec<Finding> {
-    let (server, target) = match build::server(config).and_then(|server| Ok((server, build::target(config)?)))
-    {
+    let (server, target) = match server(config).and_then(|server| Ok((server, build::target(config)?))) {
         Ok(settings) => settings,
         Err(error) => return vec![error_finding(Code::Configuration, format!("failed to {error}"), "")],
     };
@@ -75,6 +74,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         let FatalProblem { what, why, cure, .. } = problem;
         findings.push(Finding::postgres(Code::EarlyEvents, Level::Warning, what, why).fixes(cure));
     }
+    findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
     match admin.untrusted_code(&target).await {
         Ok(problems) => {
             findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
@@ -89,6 +89,24 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         Err(error) => findings.push(from_error(error)),
     }
     findings
+}
+
+/// Reports pending events whose stored messages differ from what the configuration gives now. This fails if the role may not
+/// read the outbox, which delivery does not need.
+async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Option<Finding>> {
+    let slot = &config.postgres.slot;
+    let positions = postgres::sample_pending(admin, slot).await?;
+    let mut outdated = 0;
+    for rebuilt in remap::rebuild(admin, config, &positions).await?.into_iter().flatten() {
+        outdated += u64::from(rebuilt.differs(admin, slot).await?);
+    }
+    let what = format!(
+        "scheduled events have another route or format than this configuration gives them ({outdated} of {} examined)",
+        positions.len()
+    );
+    let why = "the relay builds a message when it reads the event, and sends it unchanged when it is due";
+    let finding = Finding::postgres(Code::OutdatedMessages, Level::Warning, what, why);
+    Ok((outdated > 0).then(|| finding.fix("postrider scheduled remap --all")))
 }
 
 /// Reports the logins of other services. There is no fix to print, because only the administrator knows who must connect.
@@ -125,10 +143,10 @@ pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
     admin.exclusive_publication(&build::target(config).ok()?).await.ok()?
 }
 
-/// Reports quarantined events, except those that are only scheduled for later.
+/// Reports quarantined events.
 fn parked_events(undelivered: &postgres::Undelivered, auto_retry: bool) -> Option<Finding> {
-    let failed = undelivered.reasons.iter().filter(|(reason, _)| *reason != "scheduled");
-    let counts: Vec<_> = failed.map(|(reason, events)| format!("{events} {reason}")).collect();
+    let counts: Vec<_> =
+        undelivered.reasons.iter().map(|(reason, events)| format!("{events} {reason}")).collect();
     if undelivered.parked == 0 || counts.is_empty() {
         return None;
     }

@@ -100,7 +100,8 @@ fn from_row(
     with_payload: bool,
 ) -> (Event, Option<AggregateKey>) {
     let mut event = Event { id: row.row.id.clone(), in_outbox: true, ..Event::default() };
-    (event.time, event.due_at) = (row.row.time_us.and_then(rfc3339_us), due_us.map(due_at));
+    event.time = due_us.and_then(rfc3339_us).or_else(|| row.row.time_us.and_then(rfc3339_us));
+    event.due_at = due_us.map(due_at);
     let (aggregate, body) = match change {
         Change::Event(mapped) => {
             let message = &mapped.message;
@@ -250,7 +251,8 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
     event.due_at = stored.due_us.map(due_at).or(event.due_at.take());
     if !event.in_outbox {
         (event.aggregate_type, event.aggregate_id) = (row.aggregate_type.clone(), row.aggregate_id.clone());
-        (event.event_type, event.time) = (row.event_type.clone(), Some(row.committed_at.clone()));
+        event.event_type.clone_from(&row.event_type);
+        event.time = stored.due_us.and_then(rfc3339_us).or_else(|| Some(row.committed_at.clone()));
     }
     let Some((exchange, key)) = row.exchange.as_ref().zip(row.routing_key.as_ref()) else { return };
     match event.routes.iter().position(|route| (&route.exchange, &route.routing_key) == (exchange, key)) {

@@ -63,8 +63,10 @@ impl Proposal {
 
     pub(super) fn guess(&mut self, name: &TableName, table: &TableSample) {
         let columns = assign(table);
+        let due = due_column(table);
         let is_used = |column: &TableColumn| {
-            Role::ALL.into_iter().any(|role| columns.get(role).is_some_and(|used| used.name == column.name))
+            let used = Role::ALL.into_iter().filter_map(|role| *columns.get(role));
+            used.chain(due).any(|used| used.name == column.name)
         };
         let unused = table.columns.iter().filter(|column| !is_used(column)).map(|column| &*column.name);
         let unused = unused.collect::<Vec<_>>().join(", ");
@@ -94,6 +96,7 @@ impl Proposal {
                 (_, None) => {}
             }
         }
+        self.guess_due(table);
         if columns.payload.is_some_and(|column| column.class != TypeClass::Json && holds_json(table, column))
         {
             defaults.push("content_type=application/json".to_owned());
@@ -116,6 +119,18 @@ impl Proposal {
         }
     }
 
+    pub(super) fn guess_due(&mut self, table: &TableSample) {
+        let Some(TableColumn { name, class, type_name, .. }) = due_column(table) else { return };
+        if is_time_or_delay(*class) {
+            self.set("due", &**name, "guess: an event is not sent before this time");
+        } else {
+            self.decide(format!(
+                "{name} looks like a due time, but outbox.due cannot read the type {type_name}; convert the column to \
+                 timestamptz and set outbox.due, or its events are sent at once"
+            ));
+        }
+    }
+
     /// Picks the unit that puts a sample value between the years 2001 and 2096.
     fn set_epoch(&mut self, table: &TableSample, column: &TableColumn) {
         let whole = |value: Vec<u8>| String::from_utf8(value).ok()?.split('.').next()?.parse::<i64>().ok();
@@ -131,6 +146,16 @@ impl Proposal {
             self.set("occurred_at", "", &format!("no row shows the unit; you can set \"{name}::epoch_ms\""));
         }
     }
+}
+
+fn due_column(table: &TableSample) -> Option<&TableColumn> {
+    let named = table.columns.iter().filter(|column| column.looks_like_due_time());
+    named.min_by_key(|column| !is_time_or_delay(column.class))
+}
+
+/// An `interval` has the class `Other`.
+fn is_time_or_delay(class: TypeClass) -> bool {
+    matches!(class, TypeClass::Time | TypeClass::Text | TypeClass::Other)
 }
 
 fn assign(table: &TableSample) -> Columns<Option<&TableColumn>> {

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::commands::exit_code;
 use crate::commands::inbox::NO_INBOX;
-use crate::config::{Config, build};
+use crate::config::Config;
 use crate::output::shell::quoted;
 use crate::output::table::{count, escape, escape_or_dash};
 use crate::output::{JsonArray, notice, print};
@@ -79,7 +79,7 @@ impl InboxCheck {
             notice("postgres.url is not set, so the messages are not checked against an inbox");
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
-        let admin = Admin::connect(&build::server(config)?.allow_pooler()).await?;
+        let admin = Admin::connect(&crate::commands::server(config)?.allow_pooler()).await?;
         if admin.has_inbox().await? {
             let unknown_consumer = match &consumer {
                 Some(name) => admin.inbox_rows(&all_states(Some(name), None), 1).await?.is_empty(),

@@ -1,4 +1,4 @@
-//! `postrider scheduled`: lists, sends or cancels events that are not due yet.
+//! `postrider scheduled`: lists, sends, rebuilds or cancels events that are not due yet.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::{PAGE_ROWS, aggregate, connect_for, request};
 use crate::cli::Scheduled;
-use crate::commands::{failure, unconfirmed};
+use crate::commands::{exit_code, failure, remap, unconfirmed};
 use crate::config::{Config, build};
 use crate::output::table::{Table, count, escape_or_dash, or_dash, size_cell};
 use crate::output::{JsonArray, notice, print, print_json};
@@ -23,6 +23,7 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
         Scheduled::List { filter, .. } => filter.to_query(),
         Scheduled::Send(args) => args.filter("send")?,
         Scheduled::Cancel { filter, .. } => filter.required("cancel")?,
+        Scheduled::Remap { filter, .. } => filter.required("rebuild")?,
     };
     let admin = connect_for(config, &filter).await?;
     admin.require_current_schema().await?;
@@ -35,6 +36,7 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
     match command {
         Scheduled::List { limit, output, .. } => list(&admin, slot, &filter, *limit, output.json).await,
         Scheduled::Cancel { yes, output, .. } => cancel(&admin, &target, &filter, *yes, output.json).await,
+        Scheduled::Remap { output, .. } => rebuild(&admin, config, &filter, output.json).await,
         Scheduled::Send(args) => {
             SubmittedRequest::check_possible(&admin, &target).await?;
             let submitted = admin.send_scheduled(slot, &filter).await?;
@@ -98,6 +100,26 @@ async fn list(
         notice("no such event is scheduled");
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The output of `remap --json`.
+#[derive(Serialize)]
+struct RemapJson {
+    /// The number of matching events.
+    events: u64,
+    /// How many of them have a new message.
+    rebuilt: u64,
+}
+
+async fn rebuild(admin: &Admin, config: &Config, filter: &Filter, json: bool) -> anyhow::Result<ExitCode> {
+    let positions = admin.scheduled_positions(&config.postgres.slot, filter, u64::MAX).await?;
+    let (events, rebuilt) = (positions.len() as u64, remap::remap(admin, config, &positions).await?);
+    if json {
+        print_json(&RemapJson { events, rebuilt })?;
+    } else {
+        print(&format!("rebuilt {rebuilt} of {}\n", count(events, "scheduled event")))?;
+    }
+    Ok(exit_code(rebuilt == events))
 }
 
 /// The output of `cancel --json`.

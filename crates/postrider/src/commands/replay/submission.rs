@@ -83,15 +83,18 @@ impl<'a> Submission<'a> {
         to: ReplayTo<'_>,
     ) -> anyhow::Result<Option<Interruption>> {
         let mut progress = Progress::begin("requests submitted", plan.len() as u64);
-        let mut sizes = Vec::new();
+        let (mut pages, mut page, mut sizes) = (0..plan.pages(), Vec::new(), Vec::new());
         while self.rows < plan.len() {
-            if sizes.is_empty() {
-                sizes = self.admin.replay_row_sizes(plan, self.rows).await?;
+            while page.is_empty()
+                && let Some(number) = pages.next()
+            {
+                page = plan.page(number).await?;
+                sizes = plan.sizes(self.admin, &page).await?;
             }
             let events = self.window.room_for(&sizes);
             if events > 0 {
-                let rows = self.rows..self.rows + events;
-                self.asked += self.admin.submit_replay_rows(self.target, plan, rows, to, self.id).await?;
+                let rows: Vec<_> = page.drain(..events).collect();
+                self.asked += self.admin.submit_replay_rows(self.target, plan, &rows, to, self.id).await?;
                 self.rows += events;
                 self.end = self.admin.source_end(self.target.slot()).await?;
                 let bytes = sizes.drain(..events).sum();

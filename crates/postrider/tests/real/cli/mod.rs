@@ -3,6 +3,7 @@
 mod commands;
 mod getting_started;
 mod init;
+mod long_statements;
 mod roles;
 mod sample_output;
 mod terminal;

@@ -1,10 +1,10 @@
-//! `postrider quarantine retry --remap`: rebuilds stored messages with this command's configuration.
+//! Rebuilds stored messages with this command's configuration, for `quarantine retry --remap`, `scheduled remap` and `doctor`.
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::{Admin, Filter, OutboxRow, RelayTarget, StoredEvent};
+use postrider_postgres::{Admin, OutboxRow, RebuiltMessage, RelayTarget, StoredEvent};
 use postrider_relay::quarantine::{AggregateHash, StoredMessage};
-use postrider_relay::{Change, HeaderValue, Mapped, MappingSettings, Role, Template};
+use postrider_relay::{Change, HeaderValue, Mapped, MappingSettings, Position, Role, Template};
 
 use crate::commands::selection::RowMapper;
 use crate::config::{Config, build};
@@ -21,48 +21,28 @@ const STORED_PARTS: [&str; 4] = ["id", "aggregate_type", "aggregate_id", "event_
 const NO_ROW: &str =
     "the outbox row is gone, and the route needs more than the event's id, aggregate and type";
 
+const NOT_STORED: &str =
+    "the event has been sent or stopped meanwhile, or the database's encoding lacks a character";
+
 /// A message, and whether only its route is new. The error says why the stored message stays.
 type Rebuilt = Result<(StoredMessage, bool), String>;
 
-/// Rebuilds the messages that a retry with this filter would send, and prints a summary.
-pub(super) async fn remap(admin: &Admin, config: &Config, filter: &Filter) -> anyhow::Result<()> {
-    admin.require_current_schema().await?;
-    let (target, settings) = (build::target(config)?, build::mapping(config));
-    // The relay has accepted these events, so a status column that has changed since must not hide them.
-    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
-    let mut router = route_settings(&settings).map(RowMapper::new);
-    let positions = admin.retried_positions(target.slot(), filter).await?;
+/// Rebuilds and stores the messages at these positions, prints a summary, and returns how many were stored.
+pub(super) async fn remap(admin: &Admin, config: &Config, positions: &[Position]) -> anyhow::Result<u64> {
     let mut progress = Progress::begin("messages rebuilt", positions.len() as u64);
-    let (mut summary, mut rebuilt) = (BTreeMap::<(&str, String), u64>::new(), 0);
+    let (mut summary, mut stored) = (BTreeMap::<(&str, String), u64>::new(), 0);
     for batch in positions.chunks(BATCH) {
-        let events = admin.stored_events_at(target.slot(), batch).await?;
-        let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
-        let rows = admin.outbox_rows_by_id(&target, &settings.columns, ids).await?;
-        for stored in &events {
-            let result = match from_outbox(&mut mapper, stored, &rows)? {
-                Some(result) => result,
-                None => from_stored_parts(router.as_mut(), &target, stored)?,
-            };
+        for result in rebuild(admin, config, batch).await? {
             let line = match result {
-                Ok((message, route_only)) => {
-                    if admin
-                        .rewrite_message(target.slot(), stored.event.position, &message, route_only)
-                        .await?
-                    {
-                        rebuilt += 1;
-                        ("rebuilt", describe(&message, route_only))
-                    } else {
-                        (
-                            "did not rebuild",
-                            "the event is no longer quarantined, or the database's encoding lacks a character"
-                                .to_owned(),
-                        )
-                    }
+                Ok(rebuilt) if rebuilt.store(admin, &config.postgres.slot).await? => {
+                    stored += 1;
+                    ("rebuilt", describe(&rebuilt))
                 }
+                Ok(_) => ("did not rebuild", NOT_STORED.to_owned()),
                 Err(why) => ("did not rebuild", why),
             };
             *summary.entry(line).or_default() += 1;
-            progress.set_done(rebuilt);
+            progress.set_done(stored);
         }
     }
     drop(progress);
@@ -70,12 +50,36 @@ pub(super) async fn remap(admin: &Admin, config: &Config, filter: &Filter) -> an
     for ((verb, what), events) in summary.iter().take(20) {
         notice(&format!("{verb} {}: {what}", count(*events, "event")));
     }
-    Ok(())
+    Ok(stored)
 }
 
-fn describe(message: &StoredMessage, route_only: bool) -> String {
+/// Returns the message that each event at these positions would have now, or why it cannot be built.
+pub(super) async fn rebuild(
+    admin: &Admin,
+    config: &Config,
+    positions: &[Position],
+) -> anyhow::Result<Vec<Result<RebuiltMessage, String>>> {
+    let (target, settings) = (build::target(config)?, build::mapping(config));
+    // The relay has accepted these events, so a status column that has changed since must not hide them.
+    let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
+    let mut router = route_settings(&settings).map(RowMapper::new);
+    let events = admin.stored_events_at(target.slot(), positions).await?;
+    let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
+    let rows = admin.outbox_rows_by_id(&target, &settings.columns, ids).await?;
+    let one = |stored: &StoredEvent| {
+        let result = match from_outbox(&mut mapper, stored, &rows)? {
+            Some(result) => result,
+            None => from_stored_parts(router.as_mut(), &target, stored)?,
+        };
+        let position = stored.event.position;
+        Ok(result.map(|(message, is_route_only)| RebuiltMessage { position, message, is_route_only }))
+    };
+    events.iter().map(one).collect()
+}
+
+fn describe(RebuiltMessage { message, is_route_only, .. }: &RebuiltMessage) -> String {
     let (exchange, key) = (message.exchange.as_deref(), message.routing_key.as_deref());
-    let note = if route_only { " (only the route, because the outbox row is gone)" } else { "" };
+    let note = if *is_route_only { " (only the route, because the outbox row is gone)" } else { "" };
     format!("exchange {:?}, routing key {:?}{note}", exchange.unwrap_or_default(), key.unwrap_or_default())
 }
 
