@@ -50,6 +50,31 @@
 --   100000      the rows that was_empty examines, which keeps the check within the relay's timeout
 --   64          how far was_empty looks beyond a transaction's ID for one of its subtransactions
 
+-- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
+-- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
+do $file$
+declare
+    describe_schema constant text := $describe$
+        select array(
+            select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
+            union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
+                from pg_class c where relnamespace = to_regnamespace('postrider')
+            union all select concat(pg_get_functiondef(oid), proacl)
+                from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
+            order by 1) $describe$;
+    usual_timeout constant text := current_setting('lock_timeout');
+    usual_checks constant text := current_setting('check_function_bodies');
+    schema_before text[];
+    schema_after text[];
+begin for attempt in 1..5 loop declare step text; begin
+    perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
+    -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
+    -- body of a function would lock the tables that it uses.
+    perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
+        set_config('check_function_bodies', 'off', true);
+    execute describe_schema into schema_before;
+-- The statements begin here.
+
 -- Extends the 32-bit ID of a finished transaction to 64 bits. The result can be too high for a row that was frozen more
 -- than 2^32 transactions ago, which errs on the side of keeping the row.
 create or replace function postrider.full_xid(id xid) returns bigint
@@ -776,3 +801,21 @@ grant execute on function postrider.full_xid, postrider.observe_coverage, postri
     postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below,
     postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,
     postrider.position_origin, postrider.stored_position, postrider.store_position to public;
+
+-- The statements end here.
+    execute describe_schema into schema_after;
+    if step is null and schema_after = schema_before then
+        raise sqlstate 'PR000';
+    end if;
+    perform set_config('lock_timeout', usual_timeout, true), set_config('check_function_bodies', usual_checks, true);
+    return;
+exception
+    when sqlstate 'PR000' then
+        return;
+    when lock_not_available or deadlock_detected then
+        if attempt = 5 then
+            raise;
+        end if;
+        perform pg_sleep(0.3);
+end; end loop; end
+$file$;

@@ -1,5 +1,5 @@
 -- The inbox: each message handled once, whatever language the consumer is written in. An administrator runs
--- `postrider init --inbox` or `psql --single-transaction -f inbox.sql`, and may run it again. The file does not commit,
+-- `postrider init --inbox` or `psql -f inbox.sql`, and may run it again. The file does not commit,
 -- so a migration tool can run it in its own transaction. It needs PostgreSQL 14 or later, and no extension.
 --
 -- The consumer logs in as a member of postrider_consumer and runs:
@@ -23,6 +23,31 @@
 --   PR004  an argument is missing or out of its range
 --   PR005  a message that is being handled in two phases was claimed in one
 
+-- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
+-- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
+do $file$
+declare
+    describe_schema constant text := $describe$
+        select array(
+            select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
+            union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
+                from pg_class c where relnamespace = to_regnamespace('postrider')
+            union all select concat(pg_get_functiondef(oid), proacl)
+                from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
+            order by 1) $describe$;
+    usual_timeout constant text := current_setting('lock_timeout');
+    usual_checks constant text := current_setting('check_function_bodies');
+    schema_before text[];
+    schema_after text[];
+begin for attempt in 1..5 loop declare step text; begin
+    perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
+    -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
+    -- body of a function would lock the tables that it uses.
+    perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
+        set_config('check_function_bodies', 'off', true);
+    execute describe_schema into schema_before;
+-- The statements begin here.
+
 create schema if not exists postrider;
 
 -- One row for each message and consumer. `completed` becomes true with the commit of the consumer's own
@@ -45,11 +70,17 @@ create table if not exists postrider.inbox (
 );
 
 -- What may be pruned, and when a consumer was active.
-create index if not exists inbox_completed on postrider.inbox
-    (consumer, completed_at) where status = 'completed';
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_completed') then
+    step := 'index postrider.inbox_completed';
+    create index if not exists inbox_completed on postrider.inbox
+        (consumer, completed_at) where status = 'completed';
+end if;
 
 -- What is not completed, for operators.
-create index if not exists inbox_open on postrider.inbox (received_at) where status <> 'completed';
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_open') then
+    step := 'index postrider.inbox_open';
+    create index if not exists inbox_open on postrider.inbox (received_at) where status <> 'completed';
+end if;
 
 -- The last number handled of each aggregate. It is never pruned.
 create table if not exists postrider.inbox_sequence (
@@ -71,6 +102,15 @@ create table if not exists postrider.inbox_window (
     check (least(redelivery, resubmission, replay) >= interval '0')
 );
 
+-- The consumers that inbox_prune has begun and not finished. The next call continues from here, so it neither computes the
+-- horizon again nor reads the index entries of the rows that are already deleted.
+create table if not exists postrider.inbox_pruning (
+    consumer   text primary key,
+    older_than interval not null,
+    horizon    timestamptz not null,
+    reached    timestamptz not null         -- the completion time of the last deleted row
+);
+
 -- Transactions that block another process, and whose own process has not been heard from since then. This table
 -- is normally empty; see inbox_heartbeat.
 create table if not exists postrider.inbox_suspect (
@@ -82,15 +122,16 @@ create table if not exists postrider.inbox_suspect (
 );
 
 -- Its members can call the functions below and do nothing else.
-do $$
-begin
-    if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_consumer') then
+if not exists (select from pg_roles where rolname = 'postrider_consumer') then
+    step := 'role postrider_consumer';
+    do $$
+    begin
         create role postrider_consumer nologin;
-    end if;
-exception
-    when duplicate_object or unique_violation then null;  -- another session has just made it
-end
-$$;
+    exception
+        when duplicate_object or unique_violation then null;  -- another session has just created it
+    end
+    $$;
+end if;
 
 grant usage on schema postrider to postrider_consumer;
 
@@ -721,7 +762,8 @@ grant execute on function postrider.inbox_duplicate_window to postrider_consumer
 -- counted back from the consumer's last activity, and an hour at most for each pause: while a consumer is
 -- down, its messages wait for it and its rows do not age.
 create or replace function postrider.inbox_horizon(consumer text, older_than interval)
-returns timestamptz language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+returns timestamptz language plpgsql stable security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_column
 declare
     reached timestamptz;
@@ -732,6 +774,12 @@ begin
     select i.completed_at into reached from postrider.inbox i
         where i.consumer = inbox_horizon.consumer and i.status = 'completed'
         order by i.completed_at desc limit 1;
+    select i.completed_at into earlier from postrider.inbox i
+        where i.consumer = inbox_horizon.consumer and i.status = 'completed'
+        order by i.completed_at limit 1;
+    if reached - earlier < inbox_horizon.older_than then
+        return null;
+    end if;
     while active < inbox_horizon.older_than loop
         select i.completed_at into earlier from postrider.inbox i
             where i.consumer = inbox_horizon.consumer and i.status = 'completed'
@@ -748,47 +796,89 @@ end
 $$;
 revoke execute on function postrider.inbox_horizon from public;
 
+-- Deletes one batch of a consumer's rows for inbox_prune, and records where to continue if the batch was full. Without a
+-- horizon it starts from the beginning.
+create or replace function postrider.inbox_prune_batch(place postrider.inbox_pruning, batch bigint)
+returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+declare
+    deleted bigint := 0;
+begin
+    if place.older_than < postrider.inbox_duplicate_window(place.consumer) then
+        raise exception 'rows younger than % protect consumer % from duplicates',
+            postrider.inbox_duplicate_window(place.consumer), quote_literal(place.consumer)
+            using errcode = 'PR003',
+            hint = 'prune what is older than that, or shorten the window: the sum of the row in postrider.inbox_window';
+    end if;
+    if place.horizon is null then
+        place.horizon := postrider.inbox_horizon(place.consumer, place.older_than);
+        place.reached := '-infinity';
+    end if;
+    if place.horizon is not null then
+        with gone as (
+            delete from postrider.inbox i where i.ctid = any (array(
+                select o.ctid from postrider.inbox o
+                    where o.consumer = place.consumer and o.status = 'completed'
+                    and o.completed_at >= place.reached and o.completed_at < place.horizon
+                    order by o.completed_at
+                    limit batch
+                    for update skip locked))
+            returning i.completed_at)
+        select count(*), max(g.completed_at) into deleted, place.reached from gone g;
+    end if;
+    -- Concurrent callers do not wait for each other. The record only saves work, so one of them may leave it as it is.
+    if deleted = batch or exists (select from postrider.inbox_pruning p where p.consumer = place.consumer) then
+        if not pg_try_advisory_xact_lock(1886352249, hashtext(place.consumer)) then
+            return deleted;
+        elsif deleted = batch then
+            insert into postrider.inbox_pruning select (place).* on conflict (consumer) do update
+                set older_than = excluded.older_than, horizon = excluded.horizon, reached = excluded.reached;
+        else
+            delete from postrider.inbox_pruning p where p.consumer = place.consumer;
+        end if;
+    end if;
+    return deleted;
+end
+$$;
+revoke execute on function postrider.inbox_prune_batch from public;
+
 -- Deletes completed rows that are older than that, of all consumers or of one, a batch at most for each
--- consumer, and returns how many: call it, each time in a transaction of its own, until it returns 0. What
--- failed or is being handled stays. Raises if older_than is shorter than a consumer's duplicate window.
+-- consumer, and returns how many: call it, each time in a transaction of its own, until it returns less than a batch.
+-- What failed or is being handled stays. Raises if older_than is shorter than a consumer's duplicate window.
 create or replace function postrider.inbox_prune(
     older_than interval,
     batch      integer default 1000,
     consumer   text default null
 )
-returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_column
 declare
-    next    text := inbox_prune.consumer;
-    horizon timestamptz;
-    deleted bigint;
-    total   bigint := 0;
+    next      text := inbox_prune.consumer;
+    place     postrider.inbox_pruning;
+    total     bigint := 0;
+    remaining bigint;
 begin
     if inbox_prune.older_than is null or inbox_prune.batch is null or inbox_prune.batch < 1 then
         raise exception 'older_than and batch (from 1) must be given' using errcode = 'PR004';
     end if;
+    -- The other consumers are examined only when the unfinished ones no longer fill a batch.
+    for place in select * from postrider.inbox_pruning p
+        where p.older_than = inbox_prune.older_than and (next is null or p.consumer = next)
+    loop
+        total := total + postrider.inbox_prune_batch(place, inbox_prune.batch);
+    end loop;
+    remaining := inbox_prune.batch - total;
+    if remaining <= 0 then
+        return total;
+    end if;
     if next is null then
-        select min(i.consumer) into next from postrider.inbox i;
+        select i.consumer into next from postrider.inbox i order by i.consumer limit 1;
     end if;
     while next is not null loop
-        if inbox_prune.older_than < postrider.inbox_duplicate_window(next) then
-            raise exception 'rows younger than % protect consumer % from duplicates',
-                postrider.inbox_duplicate_window(next), quote_literal(next)
-                using errcode = 'PR003',
-                hint = 'prune what is older than that, or shorten the window: the sum of the row in postrider.inbox_window';
-        end if;
-        horizon := postrider.inbox_horizon(next, inbox_prune.older_than);
-        delete from postrider.inbox i where i.ctid = any (array(
-            select o.ctid from postrider.inbox o
-                where o.consumer = next and o.status = 'completed'
-                and o.completed_at < horizon
-                order by o.completed_at
-                limit inbox_prune.batch
-                for update skip locked));
-        get diagnostics deleted = row_count;
-        total := total + deleted;
+        total := total + postrider.inbox_prune_batch((next, inbox_prune.older_than, null, null), remaining);
         exit when inbox_prune.consumer is not null;
-        select min(i.consumer) into next from postrider.inbox i where i.consumer > next;
+        select i.consumer into next from postrider.inbox i where i.consumer > next order by i.consumer limit 1;
     end loop;
     return total;
 end
@@ -801,3 +891,21 @@ create or replace function postrider.inbox_schema_version()
 returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 7 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
+
+-- The statements end here.
+    execute describe_schema into schema_after;
+    if step is null and schema_after = schema_before then
+        raise sqlstate 'PR000';
+    end if;
+    perform set_config('lock_timeout', usual_timeout, true), set_config('check_function_bodies', usual_checks, true);
+    return;
+exception
+    when sqlstate 'PR000' then
+        return;
+    when lock_not_available or deadlock_detected then
+        if attempt = 5 then
+            raise;
+        end if;
+        perform pg_sleep(0.3);
+end; end loop; end
+$file$;

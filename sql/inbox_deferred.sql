@@ -16,6 +16,31 @@
 -- The functions turn off other plans than index scans, because a plan that is cached while the table is empty must
 -- still be good when the table is large.
 
+-- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
+-- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
+do $file$
+declare
+    describe_schema constant text := $describe$
+        select array(
+            select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
+            union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
+                from pg_class c where relnamespace = to_regnamespace('postrider')
+            union all select concat(pg_get_functiondef(oid), proacl)
+                from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
+            order by 1) $describe$;
+    usual_timeout constant text := current_setting('lock_timeout');
+    usual_checks constant text := current_setting('check_function_bodies');
+    schema_before text[];
+    schema_after text[];
+begin for attempt in 1..5 loop declare step text; begin
+    perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
+    -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
+    -- body of a function would lock the tables that it uses.
+    perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
+        set_config('check_function_bodies', 'off', true);
+    execute describe_schema into schema_before;
+-- The statements begin here.
+
 -- The states of a message are:
 --
 --   retrying   It is a head, and is tried again at due_at.
@@ -50,12 +75,32 @@ create table if not exists postrider.inbox_deferred (
     body           bytea not null
 );
 
-create index if not exists inbox_deferred_order on postrider.inbox_deferred (key, rank, number) where key is not null;
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_order') then
+    step := 'index postrider.inbox_deferred_order';
+    create index if not exists inbox_deferred_order on postrider.inbox_deferred (key, rank, number) where key is not null;
+end if;
 
-create index if not exists inbox_deferred_due on postrider.inbox_deferred
-    (consumer, queue, due_at) where due_at is not null;
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_due') then
+    step := 'index postrider.inbox_deferred_due';
+    create index if not exists inbox_deferred_due on postrider.inbox_deferred
+        (consumer, queue, due_at) where due_at is not null;
+end if;
 
-create index if not exists inbox_deferred_id on postrider.inbox_deferred (message_id) where message_id is not null;
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_id') then
+    step := 'index postrider.inbox_deferred_id';
+    create index if not exists inbox_deferred_id on postrider.inbox_deferred (message_id) where message_id is not null;
+end if;
+
+-- The next two indexes serve the operator's commands. An aggregate is hashed because it can have any length.
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_stopped') then
+    step := 'index postrider.inbox_deferred_stopped';
+    create index if not exists inbox_deferred_stopped on postrider.inbox_deferred (number) where state = 'stopped';
+end if;
+
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_aggregate') then
+    step := 'index postrider.inbox_deferred_aggregate';
+    create index if not exists inbox_deferred_aggregate on postrider.inbox_deferred (hashtextextended(aggregate, 0));
+end if;
 
 -- The sequence numbers of discarded messages. Each is skipped, and its row deleted, when the aggregate reaches it.
 create table if not exists postrider.inbox_discarded_seq (
@@ -299,12 +344,22 @@ create or replace function postrider.inbox_claim_in_order(
     content_sha256 bytea default null,
     taken          bigint default null
 )
-returns text language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_sort = off as $$
+declare
+    aggregate_key uuid;
 begin
     if taken is not null then
         perform pg_advisory_xact_lock_shared(1886352247, (taken % 2147483648)::integer);
-    elsif postrider.inbox_last_rank(postrider.inbox_key(consumer, source, aggregate, message_id)) is not null then
-        return 'defer';
+    else
+        -- This repeats inbox_key and inbox_last_rank, because every message would pay for the two calls.
+        aggregate_key := encode(substr(sha256(convert_to(
+            array[consumer, source, aggregate, case when aggregate is null then message_id end]::text,
+            case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)), 1, 16), 'hex');
+        perform from postrider.inbox_deferred d where d.key = aggregate_key order by d.rank desc, d.number desc limit 1;
+        if found then
+            return 'defer';
+        end if;
     end if;
     return postrider.inbox_claim(consumer, message_id, source, content,
         case when seq is not null then aggregate end, seq, start_at_one, content_sha256);
@@ -742,3 +797,21 @@ begin
 end
 $$;
 revoke execute on function postrider.inbox_discard from public;
+
+-- The statements end here.
+    execute describe_schema into schema_after;
+    if step is null and schema_after = schema_before then
+        raise sqlstate 'PR000';
+    end if;
+    perform set_config('lock_timeout', usual_timeout, true), set_config('check_function_bodies', usual_checks, true);
+    return;
+exception
+    when sqlstate 'PR000' then
+        return;
+    when lock_not_available or deadlock_detected then
+        if attempt = 5 then
+            raise;
+        end if;
+        perform pg_sleep(0.3);
+end; end loop; end
+$file$;

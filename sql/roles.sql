@@ -6,9 +6,35 @@
 -- postrider_writer    for the applications:  grant postrider_writer to my_application;
 -- postrider_operator  for people who look, and ask the relay:  grant postrider_operator to me;
 
-do $$
-begin
-    if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_relay') then
+-- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
+-- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
+do $file$
+declare
+    describe_schema constant text := $describe$
+        select array(
+            select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
+            union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
+                from pg_class c where relnamespace = to_regnamespace('postrider')
+            union all select concat(pg_get_functiondef(oid), proacl)
+                from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
+            order by 1) $describe$;
+    usual_timeout constant text := current_setting('lock_timeout');
+    usual_checks constant text := current_setting('check_function_bodies');
+    schema_before text[];
+    schema_after text[];
+begin for attempt in 1..5 loop declare step text; begin
+    perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
+    -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
+    -- body of a function would lock the tables that it uses.
+    perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
+        set_config('check_function_bodies', 'off', true);
+    execute describe_schema into schema_before;
+-- The statements begin here.
+
+if not exists (select from pg_roles where rolname = 'postrider_relay') then
+    step := 'role postrider_relay';
+    do $$
+    begin
         if to_regclass('postrider.poller') is not null then
             -- Polling needs only LOGIN.
             create user postrider_relay;
@@ -19,15 +45,33 @@ begin
             -- REPLICATION is an attribute and is not inherited, so the role that logs in must have it.
             create role postrider_relay login replication;
         end if;
-    end if;
-    if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_writer') then
+    exception
+        when duplicate_object or unique_violation then null;  -- another session has just created it
+    end
+    $$;
+end if;
+
+if not exists (select from pg_roles where rolname = 'postrider_writer') then
+    step := 'role postrider_writer';
+    do $$
+    begin
         create role postrider_writer nologin;
-    end if;
-    if not exists (select from pg_catalog.pg_roles where rolname = 'postrider_operator') then
+    exception
+        when duplicate_object or unique_violation then null;  -- another session has just created it
+    end
+    $$;
+end if;
+
+if not exists (select from pg_roles where rolname = 'postrider_operator') then
+    step := 'role postrider_operator';
+    do $$
+    begin
         create role postrider_operator nologin;
-    end if;
-end
-$$;
+    exception
+        when duplicate_object or unique_violation then null;  -- another session has just created it
+    end
+    $$;
+end if;
 
 grant usage on schema postrider to postrider_relay, postrider_writer, postrider_operator;
 
@@ -68,28 +112,45 @@ grant select, insert, update on postrider.timer to postrider_writer, postrider_o
 grant select, update, delete on postrider.timer to postrider_relay;
 
 -- An outbox table of another name has rights of its own to grant.
-do $$
-begin
-    if to_regclass('postrider.outbox') is not null then
-        -- A row that was written may be deleted at once; an update is no event.
-        grant select, insert, delete on postrider.outbox to postrider_writer;
-        grant select, delete on postrider.outbox to postrider_operator;
-        -- recover.auto copies missed rows from the outbox to postrider.existing.
-        grant select on postrider.outbox to postrider_relay;
+if to_regclass('postrider.outbox') is not null then
+    -- A row that was written may be deleted at once; an update is no event.
+    grant select, insert, delete on postrider.outbox to postrider_writer;
+    grant select, delete on postrider.outbox to postrider_operator;
+    -- recover.auto copies missed rows from the outbox to postrider.existing.
+    grant select on postrider.outbox to postrider_relay;
+end if;
+if to_regclass('postrider.poller') is not null then
+    grant select, update on postrider.poller to postrider_relay;
+    -- Only recover.auto needs INSERT.
+    grant select, delete, insert on postrider.captured to postrider_relay;
+    -- polling.sql grants this to PUBLIC, but a restore without privileges loses that.
+    grant select on postrider.captured_seq_seq to postrider_relay;
+end if;
+if to_regproc('postrider.emit') is not null then
+    -- Everybody may, unless the database's default privileges say otherwise.
+    grant execute on function postrider.emit to postrider_writer;
+end if;
+if to_regproc('postrider.uuidv7') is not null then
+    grant execute on function postrider.uuidv7 to postrider_writer;
+end if;
+if to_regproc('postrider.schedule') is not null then
+    grant execute on function postrider.schedule to postrider_writer;
+end if;
+
+-- The statements end here.
+    execute describe_schema into schema_after;
+    if step is null and schema_after = schema_before then
+        raise sqlstate 'PR000';
     end if;
-    if to_regclass('postrider.poller') is not null then
-        grant select, update on postrider.poller to postrider_relay;
-        -- Only recover.auto needs INSERT.
-        grant select, delete, insert on postrider.captured to postrider_relay;
-        -- polling.sql grants this to PUBLIC, but a restore without privileges loses that.
-        grant select on postrider.captured_seq_seq to postrider_relay;
-    end if;
-    if to_regproc('postrider.emit') is not null then
-        -- Everybody may, unless the database's default privileges say otherwise.
-        grant execute on function postrider.emit to postrider_writer;
-    end if;
-    if to_regproc('postrider.schedule') is not null then
-        grant execute on function postrider.schedule to postrider_writer;
-    end if;
-end
-$$;
+    perform set_config('lock_timeout', usual_timeout, true), set_config('check_function_bodies', usual_checks, true);
+    return;
+exception
+    when sqlstate 'PR000' then
+        return;
+    when lock_not_available or deadlock_detected then
+        if attempt = 5 then
+            raise;
+        end if;
+        perform pg_sleep(0.3);
+end; end loop; end
+$file$;

@@ -1,13 +1,41 @@
--- Postrider's schema. `postrider init` runs each statement here whose object is missing, one after
--- the other; `psql -f schema.sql` does the same.
+-- Postrider's schema. `postrider init` runs each statement here whose object is missing or outdated. The file can also
+-- be run as it is, and run again.
+
+-- Every file has the same frame. It runs the statements atomically, gives way to the application when a table is busy,
+-- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
+do $file$
+declare
+    describe_schema constant text := $describe$
+        select array(
+            select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
+            union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
+                from pg_class c where relnamespace = to_regnamespace('postrider')
+            union all select concat(pg_get_functiondef(oid), proacl)
+                from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
+            order by 1) $describe$;
+    usual_timeout constant text := current_setting('lock_timeout');
+    usual_checks constant text := current_setting('check_function_bodies');
+    schema_before text[];
+    schema_after text[];
+begin for attempt in 1..5 loop declare step text; begin
+    perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
+    -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
+    -- body of a function would lock the tables that it uses.
+    perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
+        set_config('check_function_bodies', 'off', true);
+    execute describe_schema into schema_before;
+-- The statements begin here.
 
 create schema if not exists postrider;
 
 -- Where applications write their events, in the transaction that makes them true. A row is an
 -- event once its transaction commits. With the WAL source the relay does not need the row afterwards, but
 -- `postrider recover` and `postrider replay` can only send rows that still exist.
+--
+-- The default id repeats the expression of postrider.uuidv7, so that it needs no privilege, and so that a copy of the
+-- table does not depend on this schema.
 create table if not exists postrider.outbox (
-    id             uuid primary key default gen_random_uuid(),
+    id             uuid primary key default (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid,
     aggregate_type text not null,
     aggregate_id   text not null,
     event_type     text not null,
@@ -25,6 +53,19 @@ create table if not exists postrider.outbox (
     due_at         timestamptz check (due_at is null or aggregate_seq is null),  -- the event is not sent earlier
     insert_order   bigint default extract(epoch from clock_timestamp()) * 1000000  -- orders the rows for recover and replay
 );
+
+-- Replaces the random ids of an earlier release. This happens only in the upgrade that adds postrider.uuidv7, and only if
+-- the default is the original one and the current role owns the table.
+if exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'relay')
+    and not exists (select from pg_proc where pronamespace = to_regnamespace('postrider') and proname = 'uuidv7')
+    and exists (
+        select from pg_class c join pg_attribute a on a.attrelid = c.oid join pg_attrdef d on (d.adrelid, d.adnum) = (c.oid, a.attnum)
+        where c.relnamespace = to_regnamespace('postrider') and c.relname = 'outbox' and pg_has_role(c.relowner, 'usage')
+            and a.attname = 'id' and d.adbin::text ~ ('^[{]FUNCEXPR [:]funcid ' || 'pg_catalog.gen_random_uuid'::regproc::oid || ' ')) then
+    step := 'default id of the table postrider.outbox';
+    alter table only postrider.outbox alter column id set default
+        (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
+end if;
 
 -- What operators ask of the relay, which reads the requests from its slot like events. A request whose argument has the
 -- member "applied" only announces a change that postrider.decide has already made.
@@ -73,26 +114,33 @@ create table if not exists postrider.relay (
 );
 
 -- Of a table that an earlier version made.
-alter table postrider.relay
-    add column if not exists confirmed_xid xid8,
-    add column if not exists confirmed_at timestamptz,
-    add column if not exists delivered_lsn pg_lsn not null default '0/0',
-    add column if not exists existing_rows bigint,
-    add column if not exists existing_sent bigint,
-    add column if not exists existing_lsn pg_lsn,
-    add column if not exists coverage jsonb,
-    add column if not exists gap_details jsonb,
-    add column if not exists gap_from xid8,
-    add column if not exists gap_to xid8,
-    add column if not exists source text not null default 'wal',
-    add column if not exists acknowledged_lsn pg_lsn,
-    add column if not exists replays jsonb,
-    add column if not exists skipped jsonb,
-    add column if not exists resume jsonb,
-    add column if not exists existing_positions int8multirange,
-    add column if not exists written_at timestamptz,
-    add column if not exists last_decision bigint,
-    add column if not exists decisions_seen jsonb;
+if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'relay'
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
+        '{confirmed_xid, confirmed_at, delivered_lsn, existing_rows, existing_sent, existing_lsn, coverage, gap_details,
+        gap_from, gap_to, source, acknowledged_lsn, replays, skipped, resume, existing_positions, written_at,
+        last_decision, decisions_seen}') then
+    step := 'columns of the table postrider.relay';
+    alter table postrider.relay
+        add column if not exists confirmed_xid xid8,
+        add column if not exists confirmed_at timestamptz,
+        add column if not exists delivered_lsn pg_lsn not null default '0/0',
+        add column if not exists existing_rows bigint,
+        add column if not exists existing_sent bigint,
+        add column if not exists existing_lsn pg_lsn,
+        add column if not exists coverage jsonb,
+        add column if not exists gap_details jsonb,
+        add column if not exists gap_from xid8,
+        add column if not exists gap_to xid8,
+        add column if not exists source text not null default 'wal',
+        add column if not exists acknowledged_lsn pg_lsn,
+        add column if not exists replays jsonb,
+        add column if not exists skipped jsonb,
+        add column if not exists resume jsonb,
+        add column if not exists existing_positions int8multirange,
+        add column if not exists written_at timestamptz,
+        add column if not exists last_decision bigint,
+        add column if not exists decisions_seen jsonb;
+end if;
 
 -- The position that each relay last stored before acknowledging it, up to ten times per second. Each position is a new
 -- row that replaces the previous one. While an old snapshot keeps the deleted rows, the index still leads straight to the
@@ -134,9 +182,14 @@ begin
     return new;
 end
 $$;
-create or replace trigger stamp before insert or update on postrider.relay
-    for each row execute function postrider.stamp_relay();
-alter table postrider.relay enable always trigger stamp;
+
+if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
+    where p.pronamespace = to_regnamespace('postrider') and p.proname = 'stamp_relay' and t.tgenabled = 'A') then
+    step := 'function postrider.stamp_relay';
+    create or replace trigger stamp before insert or update on postrider.relay
+        for each row execute function postrider.stamp_relay();
+    alter table postrider.relay enable always trigger stamp;
+end if;
 
 -- Stamps a row of postrider.acknowledgement, and discards a copied one.
 create or replace function postrider.stamp_acknowledgement() returns trigger
@@ -149,9 +202,14 @@ begin
     return new;
 end
 $$;
-create or replace trigger stamp before insert on postrider.acknowledgement
-    for each row execute function postrider.stamp_acknowledgement();
-alter table postrider.acknowledgement enable always trigger stamp;
+
+if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
+    where p.pronamespace = to_regnamespace('postrider') and p.proname = 'stamp_acknowledgement' and t.tgenabled = 'A') then
+    step := 'function postrider.stamp_acknowledgement';
+    create or replace trigger stamp before insert on postrider.acknowledgement
+        for each row execute function postrider.stamp_acknowledgement();
+    alter table postrider.acknowledgement enable always trigger stamp;
+end if;
 
 -- Events that the slot has passed without delivering them, each with its complete message. The states are:
 --
@@ -201,12 +259,17 @@ create table if not exists postrider.quarantine (
 );
 
 -- Of a table that an earlier version made.
-alter table postrider.quarantine
-    add column if not exists further json,
-    add column if not exists outbox_id text,
-    add column if not exists cause text,
-    add column if not exists due_at timestamptz,
-    add column if not exists replay_id bigint;
+if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine'
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
+        '{further, outbox_id, cause, due_at, replay_id}') then
+    step := 'columns of the table postrider.quarantine';
+    alter table postrider.quarantine
+        add column if not exists further json,
+        add column if not exists outbox_id text,
+        add column if not exists cause text,
+        add column if not exists due_at timestamptz,
+        add column if not exists replay_id bigint;
+end if;
 
 -- The calls of postrider.cancel. The relay consults this table when a scheduled event is due, so a cancellation does
 -- not depend on the slot. Rows are never updated.
@@ -241,69 +304,106 @@ create table if not exists postrider.existing (
 );
 
 -- What is undelivered, by aggregate.
-create index if not exists quarantine_undelivered on postrider.quarantine
-    (slot, aggregate_key, commit_lsn, index) where state in ('parked', 'released');
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_undelivered') then
+    step := 'index postrider.quarantine_undelivered';
+    create index if not exists quarantine_undelivered on postrider.quarantine
+        (slot, aggregate_key, commit_lsn, index) where state in ('parked', 'released');
+end if;
 
 -- What is to be sent, in the order of the log.
-create index if not exists quarantine_released on postrider.quarantine
-    (slot, commit_lsn, index) where state = 'released';
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_released') then
+    step := 'index postrider.quarantine_released';
+    create index if not exists quarantine_released on postrider.quarantine
+        (slot, commit_lsn, index) where state = 'released';
+end if;
 
-create index if not exists quarantine_waiting on postrider.quarantine
-    (slot, aggregate_key, commit_lsn, index) where state = 'waiting';
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_waiting') then
+    step := 'index postrider.quarantine_waiting';
+    create index if not exists quarantine_waiting on postrider.quarantine
+        (slot, aggregate_key, commit_lsn, index) where state = 'waiting';
+end if;
 
-create index if not exists quarantine_scheduled on postrider.quarantine
-    (slot, due_at, commit_lsn, index) where state = 'scheduled';
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_scheduled') then
+    step := 'index postrider.quarantine_scheduled';
+    create index if not exists quarantine_scheduled on postrider.quarantine
+        (slot, due_at, commit_lsn, index) where state = 'scheduled';
+end if;
 
 -- By id, of any length.
-create index if not exists quarantine_message_id on postrider.quarantine using hash (message_id);
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_message_id') then
+    step := 'index postrider.quarantine_message_id';
+    create index if not exists quarantine_message_id on postrider.quarantine using hash (message_id);
+end if;
 
-create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_outbox_id') then
+    step := 'index postrider.quarantine_outbox_id';
+    create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
+end if;
 
-create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'cancellation_outbox_id') then
+    step := 'index postrider.cancellation_outbox_id';
+    create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
+end if;
 
 -- Finds the latest record of an id, however often the id was reused.
-create index if not exists cancellation_latest on postrider.cancellation (hashtextextended(outbox_id, 0), number);
+if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'cancellation_latest') then
+    step := 'index postrider.cancellation_latest';
+    create index if not exists cancellation_latest on postrider.cancellation (hashtextextended(outbox_id, 0), number);
+end if;
+
+-- Returns a UUID of version 7: the time in milliseconds, the version, and the rest of a random UUID. Such ids are added
+-- at the end of an index, whereas random ones change a different page each, which is then written to the WAL in full.
+create or replace function postrider.uuidv7() returns uuid language plpgsql parallel safe as $$
+begin
+    return (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
+end
+$$;
+
+grant execute on function postrider.uuidv7 to public;
 
 -- Adds the parameter due_at to the emit of an earlier release, which CREATE OR REPLACE cannot do. The owner and the
 -- privileges are kept. If a view or a function depends on the old function, it is renamed instead of dropped.
-do $$
-declare
-    parameters text := 'text, text, text, json, uuid, integer, jsonb, timestamptz, bigint, text, text, text, text, text, text';
-    signature text := format('postrider.emit(%s, timestamptz)', parameters);
-    earlier pg_catalog.pg_proc;
-    statement text;
-begin
-    select * into earlier from pg_catalog.pg_proc where oid = to_regprocedure(format('postrider.emit(%s)', parameters));
-    if not found then
-        return;
-    end if;
-    if to_regprocedure(signature) is null then
-        execute format('create function postrider.emit(%s, due_at timestamptz default null) returns uuid language plpgsql as %L',
-            pg_get_function_arguments(earlier.oid), earlier.prosrc);
-        execute format('alter function %s owner to %s', signature, earlier.proowner::regrole);
-        for statement in
-            select format('%s on function %s %s %s %s', acl.verb, signature, acl.preposition,
-                coalesce(nullif(a.grantee, 0)::regrole::text, 'public'),
-                case when acl.step = 2 and a.is_grantable then 'with grant option' end)
-            from pg_catalog.pg_proc p,
-                lateral (values (1, 'revoke all', 'from', p.proacl), (2, 'grant execute', 'to', earlier.proacl))
-                    acl (step, verb, preposition, items),
-                aclexplode(coalesce(acl.items, acldefault('f', p.proowner))) a
-            where p.oid = signature::regprocedure and p.proacl is distinct from earlier.proacl
-            order by acl.step
-        loop
-            execute statement;
-        end loop;
-    end if;
+if exists (select from pg_proc where pronamespace = to_regnamespace('postrider') and proname = 'emit' and pronargs = 15) then
+    step := 'function postrider.emit';
+    do $$
+    declare
+        parameters text := 'text, text, text, json, uuid, integer, jsonb, timestamptz, bigint, text, text, text, text, text, text';
+        signature text := format('postrider.emit(%s, timestamptz)', parameters);
+        earlier pg_catalog.pg_proc;
+        statement text;
     begin
-        execute format('drop function postrider.emit(%s)', parameters);
-    exception when dependent_objects_still_exist then
-        execute format('alter function postrider.emit(%s) rename to emit_without_due_at', parameters);
-        -- The body qualifies its parameters with the function's name.
-        execute replace(pg_get_functiondef(earlier.oid), ' emit.', ' emit_without_due_at.');
-    end;
-end
-$$;
+        select * into earlier from pg_catalog.pg_proc where oid = to_regprocedure(format('postrider.emit(%s)', parameters));
+        if not found then
+            return;
+        end if;
+        if to_regprocedure(signature) is null then
+            execute format('create function postrider.emit(%s, due_at timestamptz default null) returns uuid language plpgsql as %L',
+                pg_get_function_arguments(earlier.oid), earlier.prosrc);
+            execute format('alter function %s owner to %s', signature, earlier.proowner::regrole);
+            for statement in
+                select format('%s on function %s %s %s %s', acl.verb, signature, acl.preposition,
+                    coalesce(nullif(a.grantee, 0)::regrole::text, 'public'),
+                    case when acl.step = 2 and a.is_grantable then 'with grant option' end)
+                from pg_catalog.pg_proc p,
+                    lateral (values (1, 'revoke all', 'from', p.proacl), (2, 'grant execute', 'to', earlier.proacl))
+                        acl (step, verb, preposition, items),
+                    aclexplode(coalesce(acl.items, acldefault('f', p.proowner))) a
+                where p.oid = signature::regprocedure and p.proacl is distinct from earlier.proacl
+                order by acl.step
+            loop
+                execute statement;
+            end loop;
+        end if;
+        begin
+            execute format('drop function postrider.emit(%s)', parameters);
+        exception when dependent_objects_still_exist then
+            execute format('alter function postrider.emit(%s) rename to emit_without_due_at', parameters);
+            -- The body qualifies its parameters with the function's name.
+            execute replace(pg_get_functiondef(earlier.oid), ' emit.', ' emit_without_due_at.');
+        end;
+    end
+    $$;
+end if;
 
 -- Writes an event in the caller's transaction, with the caller's rights on the table, and returns its id. The
 -- arguments are the table's columns, with the same types and defaults; name those after the payload.
@@ -312,7 +412,7 @@ create or replace function postrider.emit(
     aggregate_id   text,
     event_type     text,
     payload        json,
-    id             uuid default gen_random_uuid(),
+    id             uuid default postrider.uuidv7(),
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),
@@ -455,7 +555,7 @@ create or replace function postrider.schedule(
     payload        json,
     due_at         timestamptz,
     name           text default null,
-    id             uuid default gen_random_uuid(),
+    id             uuid default postrider.uuidv7(),
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),
@@ -678,3 +778,21 @@ $$;
 
 -- The version of the objects in this file. Raise it in each release that changes them.
 create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 9 $$;
+
+-- The statements end here.
+    execute describe_schema into schema_after;
+    if step is null and schema_after = schema_before then
+        raise sqlstate 'PR000';
+    end if;
+    perform set_config('lock_timeout', usual_timeout, true), set_config('check_function_bodies', usual_checks, true);
+    return;
+exception
+    when sqlstate 'PR000' then
+        return;
+    when lock_not_available or deadlock_detected then
+        if attempt = 5 then
+            raise;
+        end if;
+        perform pg_sleep(0.3);
+end; end loop; end
+$file$;

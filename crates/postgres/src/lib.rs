@@ -79,7 +79,7 @@ pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
 #[doc(hidden)]
 pub use prune::delivered::cancellations::{Remaining, sweep_cancellations, sweep_timers};
-pub use prune::inbox::Prunable;
+pub use prune::inbox::{Prunable, prune_inbox};
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 #[doc(hidden)]

@@ -13,8 +13,15 @@ use crate::sql::target::TableName;
 /// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Serializes concurrent runs, because `if not exists` does not see another transaction's objects.
+/// Serializes concurrent runs, because `if not exists` does not see another transaction's objects. The files in `sql/`
+/// take the same lock.
 const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider init', 0))";
+
+/// The `lock_timeout` of each attempt, as in the files in `sql/`. The application's statements queue behind a lock request,
+/// so a wait ends before the default `deadlock_timeout` can cancel one of them. The last is long enough for autovacuum
+/// to yield.
+const LOCK_TIMEOUTS: [&str; 5] = ["700ms", "700ms", "700ms", "700ms", "1500ms"];
+const LOCK_PAUSE: Duration = Duration::from_millis(300);
 
 impl Planned {
     /// The progress report for the completed step.
@@ -46,12 +53,28 @@ impl Admin {
 
     /// Runs all pending steps, or none.
     pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
-        // An upgrade locks several tables, so it can deadlock with a running relay or consumer.
-        self.retry_on_rollback(|| self.try_apply(plan, command)).await
+        if plan.iter().all(|step| step.present) {
+            return Ok(());
+        }
+        let [earlier @ .., last] = LOCK_TIMEOUTS;
+        for lock_timeout in earlier {
+            match self.try_apply(plan, command, lock_timeout).await {
+                Err(error) if error.is_conflict() => tokio::time::sleep(LOCK_PAUSE).await,
+                result => return result,
+            }
+        }
+        self.try_apply(plan, command, last).await
     }
 
-    async fn try_apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
-        self.begin("start the installation").await?;
+    async fn try_apply(&self, plan: &[Planned], command: &str, lock_timeout: &str) -> Result<(), Error> {
+        let what = "start the installation";
+        self.begin(what).await?;
+        // Waiting for another installation delays nobody, so that has the session's longer timeout.
+        let prepare = format!("{LOCK}; set local lock_timeout = '{lock_timeout}'");
+        if let Err(error) = self.batch(what, Operation::Create, &prepare).await {
+            let _ = self.end("roll back", "rollback").await;
+            return Err(error);
+        }
         for step in plan.iter().filter(|step| !step.present) {
             if let Err(error) = self.run_step(step).await {
                 // If the rollback fails, the connection is gone and the server rolls back.

@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::script::{CATALOG, Kind, Object, objects};
+use super::script::{CATALOG, Kind, Object, objects, step_tests};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::source_kind::Source;
-use crate::sql::schema::{INBOX_SCRIPTS, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL};
+use crate::sql::quote::comma_list;
+use crate::sql::schema::{INBOX_SCRIPTS, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL, SQL_FILES};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// One step of `init`.
@@ -29,7 +30,7 @@ pub struct Planned {
 impl Planned {
     /// Whether the step creates a table or adds columns to one.
     pub(super) fn adds_columns(&self) -> bool {
-        !self.present && ["create table ", "alter table "].iter().any(|start| self.sql.starts_with(start))
+        !self.present && (self.sql.starts_with("create table ") || self.object.starts_with("columns of "))
     }
 }
 
@@ -60,13 +61,22 @@ pub(super) enum Component<'a> {
     Inbox,
 }
 
-/// The result of [`CATALOG`].
-struct Catalog(HashSet<String>);
+struct Catalog {
+    /// The result of [`CATALOG`].
+    facts: HashSet<String>,
+    /// The tests of the steps that have something to do.
+    due: HashSet<&'static str>,
+}
 
 impl Admin {
     async fn catalog(&self) -> Result<Catalog, Error> {
-        let rows = self.query("check for existing objects", Operation::Create, CATALOG, &[]).await?;
-        Ok(Catalog(rows.iter().map(|row| row.get(0)).collect()))
+        let what = "check for existing objects";
+        let rows = self.query(what, Operation::Create, CATALOG, &[]).await?;
+        let tests: Vec<_> = SQL_FILES.iter().flat_map(|(_, script)| step_tests(script)).collect();
+        let evaluate = format!("select unnest(array[{}]) as is_due", comma_list(&tests));
+        let results = self.query(what, Operation::Create, &evaluate, &[]).await?;
+        let due = tests.into_iter().zip(results).filter(|(_, row)| row.get("is_due")).map(|(test, _)| test);
+        Ok(Catalog { facts: rows.iter().map(|row| row.get(0)).collect(), due: due.collect() })
     }
 
     /// Lists the objects that are missing, or whose definition or privileges for PUBLIC differ from the SQL files. The
@@ -77,7 +87,7 @@ impl Admin {
         changed.retain(|object| match &object.kind {
             Kind::Role(_) => false,
             Kind::Grant(role) if role != "public" => false,
-            _ => object.name != "outbox" && !object.facts.iter().all(|fact| catalog.0.contains(fact)),
+            _ => object.name != "outbox" && !catalog.is_current(object),
         });
         if changed.iter().any(is_version) {
             return Ok(Vec::new());
@@ -88,7 +98,7 @@ impl Admin {
     pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
         let catalog = self.catalog().await?;
         let mut wanted = match component {
-            Component::Inbox => INBOX_SCRIPTS.iter().flat_map(|script| objects(script)).collect(),
+            Component::Inbox => INBOX_SCRIPTS.iter().flat_map(|script| catalog.objects(script)).collect(),
             Component::Relay(target) | Component::Roles(target, Source::Wal) => {
                 catalog.relay_objects(target, catalog.exists("poller"))
             }
@@ -102,7 +112,7 @@ impl Admin {
         wanted.retain(|object| match (component, &object.kind) {
             // Roles belong to the whole cluster. Their existence must not give them access to this database.
             (Component::Relay(_) | Component::Polling(_), Kind::Grant(role)) => {
-                role == "public" || catalog.0.contains(&format!("grant usage postrider {role}"))
+                role == "public" || catalog.facts.contains(&format!("grant usage postrider {role}"))
             }
             (Component::Relay(_) | Component::Polling(_), Kind::Role(_)) => false,
             (Component::Roles(..), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
@@ -114,21 +124,30 @@ impl Admin {
 
 impl Catalog {
     fn exists(&self, name: &str) -> bool {
-        self.0.contains(&format!("exists {name}"))
+        self.facts.contains(&format!("exists {name}"))
+    }
+
+    fn objects(&self, script: &str) -> Vec<Object> {
+        objects(script, &self.due)
+    }
+
+    fn is_current(&self, object: &Object) -> bool {
+        !object.is_due && object.facts.iter().all(|fact| self.facts.contains(fact))
     }
 
     fn relay_objects(&self, target: &RelayTarget, polling: bool) -> Vec<Object> {
-        let mut wanted: Vec<Object> = RELAY_SCRIPTS.iter().flat_map(|script| objects(script)).collect();
+        let mut wanted: Vec<Object> = RELAY_SCRIPTS.iter().flat_map(|script| self.objects(script)).collect();
         if self.exists("drop_outbox_partition") {
-            wanted
-                .extend(objects(PARTITIONED_SQL).into_iter().filter(|object| object.kind == Kind::Function));
+            wanted.extend(
+                self.objects(PARTITIONED_SQL).into_iter().filter(|object| object.kind == Kind::Function),
+            );
         }
         if polling {
-            wanted.extend(objects(POLLING_SQL));
-            wanted.extend(objects(&ROLES_SQL.replace("login replication", "login")));
+            wanted.extend(self.objects(POLLING_SQL));
+            wanted.extend(self.objects(&ROLES_SQL.replace("login replication", "login")));
         } else {
             let polling_tables = ["poller", "captured", "captured_seq_seq"];
-            let roles = objects(ROLES_SQL).into_iter();
+            let roles = self.objects(ROLES_SQL).into_iter();
             wanted.extend(roles.filter(|object| !polling_tables.contains(&&*object.name)));
         }
         if !target.tables().contains(&TableName::default_outbox()) {
@@ -142,15 +161,15 @@ impl Catalog {
         let prefix = format!("body {} ", function.name);
         let version =
             |fact: &String| fact.strip_prefix(&prefix)?.split_whitespace().last()?.parse::<u32>().ok();
-        self.0.iter().find_map(version) > function.facts.iter().find_map(version)
+        self.facts.iter().find_map(version) > function.facts.iter().find_map(version)
     }
 
-    /// The step for one object. Added columns and most grants are listed only if they are missing.
+    /// The step for one object. Upgrades and most grants are listed only if they are missing.
     fn step(&self, object: Object, keep_functions: bool) -> Option<Planned> {
-        let Object { kind, name, facts, sql } = object;
+        let is_current = self.is_current(&object);
+        let Object { kind, name, sql, .. } = object;
         let exists = self.exists(&name);
-        let present = facts.iter().all(|fact| self.0.contains(fact))
-            || (keep_functions && exists && kind == Kind::Function);
+        let present = is_current || (keep_functions && exists && kind == Kind::Function);
         let object = match &kind {
             Kind::Schema => format!("schema {name}"),
             Kind::Table => format!("table postrider.{name}"),
@@ -160,9 +179,8 @@ impl Catalog {
             Kind::Role(_) => format!("role {name}"),
             Kind::Grant(role) if name == "postrider" => format!("usage of the schema for {role}"),
             Kind::Grant(role) if !present => format!("privileges on postrider.{name} for {role}"),
-            // A new table is created with all of its columns.
-            Kind::Columns if exists && !present => format!("columns of the table postrider.{name}"),
-            Kind::Grant(_) | Kind::Columns => return None,
+            Kind::Upgrade(step) if !present => step.clone(),
+            Kind::Grant(_) | Kind::Upgrade(_) => return None,
         };
         let needs = match kind {
             Kind::Schema => Needs::Database,

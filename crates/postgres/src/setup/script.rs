@@ -1,7 +1,10 @@
 //! Reads the objects that a file in `sql/` defines, so that `init` can compare them with the catalog.
 //!
-//! This is not a general SQL parser. It knows the idempotent statements that those files use, and a test fails
-//! if one of them contains anything else.
+//! Most steps are `if` blocks that state their own test and name, and may contain any SQL. Beyond those, this module
+//! knows the statements that lock no table: schemas, tables, functions and privileges. A test fails if a file contains
+//! anything else.
+
+use std::collections::HashSet;
 
 use crate::sql::schema::statements;
 
@@ -11,8 +14,8 @@ pub(super) enum Kind {
     Schema,
     Table,
     Index,
-    /// Columns added to a table after its first release.
-    Columns,
+    /// A change to an object of an earlier release, with the name of its step.
+    Upgrade(String),
     Function,
     /// A role, with its plain `create role` statement.
     Role(String),
@@ -24,10 +27,12 @@ pub(super) enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct Object {
     pub(super) kind: Kind,
-    /// The unqualified name. For columns and grants, the name of the object that they belong to.
+    /// The unqualified name. For upgrades and grants, the name of the object that they belong to.
     pub(super) name: String,
     /// The rows that [`CATALOG`] returns if the object is up to date.
     pub(super) facts: Vec<String>,
+    /// Whether the test of one of its steps has found something to do.
+    pub(super) is_due: bool,
     pub(super) sql: String,
 }
 
@@ -45,58 +50,102 @@ select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'protected ' || proname from p where not (prosecdef and has_function_privilege('public', oid, 'execute'))
-union all select 'fires ' || proname from p join pg_trigger on tgfoid = p.oid where tgenabled = 'A'
-union all select 'role ' || rolname from pg_roles where starts_with(rolname, 'postrider')
+union all select 'default ' || proname || ' ' || call[1]
+    from p, regexp_matches(pg_get_function_arguments(p.oid), 'DEFAULT ([a-z0-9_.]+[(][)])', 'g') call
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
     from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
     where grantee = 0 or starts_with(rolname, 'postrider')";
 
-/// The objects of a script, in order.
-pub(super) fn objects(script: &str) -> Vec<Object> {
+/// An `if` block of a script.
+struct Block<'a> {
+    /// The condition. That of a step is true if there is something to do.
+    test: &'a str,
+    /// The kind and name of the object, if the block is a step. Other blocks only make grants conditional, and the
+    /// planner decides by itself which of those apply.
+    step: Option<&'a str>,
+    body: String,
+}
+
+impl<'a> Block<'a> {
+    fn parse(sql: &'a str) -> Option<Self> {
+        let (test, body) = sql.strip_prefix("if ")?.strip_suffix("\nend if")?.split_once(" then\n")?;
+        let named = body.strip_prefix("    step := '").and_then(|rest| rest.split_once("';\n"));
+        let (step, body) = named.map_or((None, body), |(step, body)| (Some(step), body));
+        let lines: Vec<_> = body.lines().map(|line| line.strip_prefix("    ").unwrap_or(line)).collect();
+        Some(Self { test, step, body: lines.join("\n") })
+    }
+}
+
+/// The tests of a script's steps. Each is a Boolean expression that needs no privileges.
+pub(super) fn step_tests(script: &str) -> impl Iterator<Item = &str> {
+    let blocks = statements(script).into_iter().filter_map(Block::parse);
+    blocks.filter(|block| block.step.is_some()).map(|block| block.test)
+}
+
+/// The objects of a script, in order. `due` has those of its [`step_tests`] that are true.
+pub(super) fn objects(script: &str, due: &HashSet<&str>) -> Vec<Object> {
     let mut objects = Vec::new();
     for sql in statements(script) {
-        add(&mut objects, sql).unwrap_or_else(|| panic!("init does not support this statement: {sql}"));
+        let added = match Block::parse(sql) {
+            Some(Block { test, step: Some(step), body }) => {
+                add_step(&mut objects, step, body.trim_end_matches(';'), due.contains(test))
+            }
+            Some(Block { body, .. }) => grants_in(&body).map(|grants| objects.extend(grants)),
+            None => add(&mut objects, sql),
+        };
+        added.unwrap_or_else(|| panic!("this statement must be a step with a test of its own: {sql}"));
     }
     objects
 }
 
+fn add_step(objects: &mut Vec<Object>, step: &str, sql: &str, is_due: bool) -> Option<()> {
+    let (kind, name) = step.rsplit_once(' ')?;
+    let name = first_name(name);
+    let kind = match kind {
+        "index" => Kind::Index,
+        "role" => Kind::Role(sql[sql.find("create role ")?..].split(';').next()?.to_owned()),
+        "function" if !is_due => return Some(()),
+        "function" => Kind::Function,
+        _ => Kind::Upgrade(step.to_owned()),
+    };
+    push(objects, Object { kind, name: name.to_owned(), facts: Vec::new(), is_due, sql: sql.to_owned() });
+    Some(())
+}
+
+/// Appends an object. A step with the name of a function is joined with the definition next to it.
+fn push(objects: &mut Vec<Object>, object: Object) {
+    match objects.last_mut() {
+        Some(last)
+            if (&last.kind, &last.name) == (&object.kind, &object.name) && (last.is_due || object.is_due) =>
+        {
+            last.sql = format!("{};\n{}", last.sql, object.sql);
+            last.facts.extend(object.facts);
+            last.is_due |= object.is_due;
+        }
+        _ => objects.push(object),
+    }
+}
+
 fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
-    let object = |kind, name: &str, facts| Object { kind, name: name.to_owned(), facts, sql: sql.to_owned() };
+    let object = |kind, name: &str, facts| Object {
+        kind,
+        name: name.to_owned(),
+        facts,
+        is_due: false,
+        sql: sql.to_owned(),
+    };
     let name_after = |prefix| sql.strip_prefix(prefix).map(first_name);
     let creations = [
         ("create schema if not exists ", Kind::Schema),
         ("create table if not exists ", Kind::Table),
         ("create unlogged table if not exists ", Kind::Table),
-        ("create index if not exists ", Kind::Index),
-        ("create unique index if not exists ", Kind::Index),
     ];
     if let Some((name, kind)) =
         creations.into_iter().find_map(|(prefix, kind)| Some((name_after(prefix)?, kind)))
     {
         objects.push(object(kind, name, vec![format!("exists {name}")]));
-    } else if sql.starts_with("create or replace trigger ")
-        || (sql.starts_with("alter table ") && sql.contains(" enable always trigger "))
-    {
-        // A trigger is part of the step of its function, which precedes it.
-        let function = objects.last_mut().filter(|last| last.kind == Kind::Function)?;
-        function.sql = format!("{};\n{sql}", function.sql);
-        function.facts.push(format!("fires {}", function.name));
-    } else if let Some(table) = name_after("alter table ") {
-        const ADD: &str = "add column if not exists ";
-        let columns = sql.split_once(ADD)?.1.split(ADD);
-        let facts = columns.map(|column| format!("exists {table}.{}", first_name(column)));
-        objects.push(object(Kind::Columns, table, facts.collect()));
     } else if let Some(name) = name_after("create or replace function ") {
-        let mut function = object(Kind::Function, name, function_facts(name, sql)?);
-        if let Some(upgrade) = objects.pop_if(|last| last.kind == Kind::Function && last.name == name) {
-            function.sql = format!("{};\n{sql}", upgrade.sql);
-        }
-        objects.push(function);
-    } else if let Some((_, rest)) =
-        sql.strip_prefix("do $$").and_then(|body| body.split_once("drop function "))
-    {
-        // This block changes a function's parameters. It becomes part of the step of the definition that follows it.
-        objects.push(object(Kind::Function, first_name(rest), Vec::new()));
+        push(objects, object(Kind::Function, name, function_facts(name, sql)?));
     } else if let Some(rest) = sql.strip_prefix("revoke execute on function ") {
         // The revocation is part of the function's step, so the function never exists without it.
         for name in split_list(rest.strip_suffix("from public")?) {
@@ -105,7 +154,7 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
             // A restore without privileges makes a SECURITY DEFINER function public again.
             function.facts.push(format!("protected {}", function.name));
         }
-    } else if sql.starts_with("grant ") {
+    } else {
         for grant in grants(sql)? {
             // A grant on a function, or a grant to PUBLIC, is part of the step that creates the object.
             let is_public = grant.kind == Kind::Grant("public".to_owned());
@@ -120,38 +169,32 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
                 None => objects.push(grant),
             }
         }
-    } else if let Some(body) = sql.strip_prefix("do $$") {
-        // A DO block makes roles and grants conditional for psql. The planner evaluates such conditions itself.
-        let count = objects.len();
-        let code: Vec<&str> = body.lines().filter_map(|line| line.split("--").next()).collect();
-        for inner in code.join("\n").split(';') {
-            if let Some((_, role)) = inner.split_once("create role ") {
-                let (kind, name) = (Kind::Role(format!("create role {role}")), first_name(role));
-                objects.push(object(kind, name, vec![format!("role {name}")]));
-            } else if let Some(start) = inner.find("grant ") {
-                objects.extend(grants(&inner[start..])?);
-            }
-        }
-        return (objects.len() > count).then_some(());
-    } else if !matches!(sql, "begin" | "commit") {
-        return None;
     }
     Some(())
 }
 
-/// A function's body and the names of the settings in its SET clauses, which a release may add without changing the body.
+/// A function's body, and what a release may change without changing the body: the names of the settings in its SET
+/// clauses, and the functions that provide the defaults of its parameters.
 fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
     let mut parts = sql.split("$$");
     let (header, body) = (parts.next()?, parts.next()?);
     let code = header.lines().filter_map(|line| line.split("--").next());
     let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
-    let settings =
-        words.windows(2).filter(|pair| pair[0] == "set").map(|pair| format!("setting {name} {}", pair[1]));
-    Some(std::iter::once(format!("body {name} {body}")).chain(settings).collect())
+    let clauses = words.windows(2).filter_map(|pair| match (pair[0], pair[1].split_once("()")) {
+        ("set", _) => Some(format!("setting {name} {}", pair[1])),
+        ("default", Some((call, _))) => Some(format!("default {name} {call}()")),
+        _ => None,
+    });
+    Some(std::iter::once(format!("body {name} {body}")).chain(clauses).collect())
 }
 
 fn find_function<'a>(objects: &'a mut [Object], name: &str) -> Option<&'a mut Object> {
     objects.iter_mut().find(|object| object.kind == Kind::Function && object.name == name)
+}
+
+/// The objects of a script that consists of GRANT statements.
+fn grants_in(script: &str) -> Option<Vec<Object>> {
+    statements(script).into_iter().map(grants).collect::<Option<Vec<_>>>().map(|grants| grants.concat())
 }
 
 /// Splits a GRANT into one object per target and role.
@@ -178,6 +221,7 @@ fn grants(sql: &str) -> Option<Vec<Object>> {
                 kind: Kind::Grant(role.to_owned()),
                 name: name.to_owned(),
                 facts: facts.collect(),
+                is_due: false,
                 sql: format!("grant {privileges} on {class}{target} to {role}"),
             });
         }
@@ -204,6 +248,23 @@ fn first_name(text: &str) -> &str {
 mod tests {
     use super::*;
     use crate::sql::schema::{INBOX_SCRIPTS, SQL_FILES};
+
+    fn objects(script: &str) -> Vec<Object> {
+        super::objects(script, &step_tests(script).collect())
+    }
+
+    #[test]
+    fn a_step_is_due_if_its_own_test_is_true() {
+        let script = "create or replace function postrider.f(a uuid default g()) as $$b$$;
+if one then\n    step := 'function postrider.f';\n    anything;\n    at all;\nend if;
+if two then\n    step := 'check of the table postrider.t';\n    alter table t add constraint c;\nend if;";
+        assert_eq!(step_tests(script).collect::<Vec<_>>(), ["one", "two"]);
+        let [function, check] = &super::objects(script, &["one"].into())[..] else { panic!("two objects") };
+        assert!(function.is_due && function.sql.ends_with("$$;\nanything;\nat all"), "{function:?}");
+        assert_eq!(function.facts, ["body f b", "default f g()"]);
+        assert_eq!((check.is_due, &*check.name, &*check.sql), (false, "t", "alter table t add constraint c"));
+        assert!(super::objects(script, &["two"].into())[0].sql.ends_with("$$"));
+    }
 
     #[test]
     fn every_sql_file_is_embedded_and_understood() {

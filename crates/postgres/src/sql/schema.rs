@@ -84,9 +84,17 @@ fn outbox_column(name: &str) -> Option<String> {
     Some(if kind.contains(" default ") { kind } else { kind.replace(" not null", "") })
 }
 
-/// Splits a script into statements, without leading comments and final semicolons. A statement ends at a line
-/// that ends with a semicolon outside `$$` quotes.
+/// Splits a file of `sql/` into the head of its frame, its statements, and the end of its frame.
+fn unframe(script: &str) -> Option<(&str, &str, &str)> {
+    let (head, rest) = script.split_once("\n-- The statements begin here.\n")?;
+    let (statements, end) = rest.split_once("\n-- The statements end here.\n")?;
+    Some((head, statements, end))
+}
+
+/// Splits a script into statements, without its frame, leading comments and final semicolons. A statement ends at a line
+/// that ends with a semicolon outside `$$` quotes, and an `if` block at an `end if` that is not indented.
 pub(crate) fn statements(script: &str) -> Vec<&str> {
+    let script = unframe(script).map_or(script, |(_, statements, _)| statements);
     let mut statements = Vec::new();
     let (mut start, mut offset, mut in_body) = (None, 0, false);
     for line in script.split_inclusive('\n') {
@@ -94,7 +102,9 @@ pub(crate) fn statements(script: &str) -> Vec<&str> {
         if !code.is_empty() {
             let first = *start.get_or_insert(offset);
             in_body ^= code.matches("$$").count() % 2 == 1;
-            if !in_body && code.ends_with(';') {
+            let end =
+                if script[first..].starts_with("if ") { code == "end if;" } else { code.ends_with(';') };
+            if !in_body && end {
                 statements.push(&script[first..offset + code.len() - 1]);
                 start = None;
             }
@@ -111,7 +121,6 @@ mod tests {
     #[test]
     fn standard_columns_can_be_added_to_a_table_with_rows() {
         for (name, kind) in [
-            ("id", Some("uuid not null default gen_random_uuid()")),
             ("event_type", Some("text")),
             ("event_version", Some("integer not null default 1")),
             ("payload", Some("json")),
@@ -120,6 +129,26 @@ mod tests {
             ("event", None),
         ] {
             assert_eq!(outbox_column(name).as_deref(), kind, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_default_id_is_that_of_uuidv7() {
+        let column = outbox_column("id").expect("the column id");
+        let default = column.strip_prefix("uuid not null default ").expect("a default");
+        assert!(SCHEMA_SQL.contains(&format!("    return {default};")), "{default}");
+        assert!(SCHEMA_SQL.contains(&format!("set default\n        {default};")), "{default}");
+    }
+
+    #[test]
+    fn all_files_have_the_same_frame() {
+        let frame = |script| {
+            let (head, _, end) = unframe(script)?;
+            Some((head.split_once("\ndo $file$")?.1, end))
+        };
+        assert!(frame(SCHEMA_SQL).is_some());
+        for (name, script) in SQL_FILES {
+            assert_eq!(frame(script), frame(SCHEMA_SQL), "{name}");
         }
     }
 

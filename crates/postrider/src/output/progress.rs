@@ -41,6 +41,16 @@ impl Progress {
         Self { what, bar, terminal, due: Instant::now() + FIRST_LINE, pause: FIRST_LINE }
     }
 
+    /// Shows only the count and its rate, for work whose size is unknown.
+    pub(crate) fn without_total(what: &'static str) -> Self {
+        let progress = Self::begin(what, 0);
+        progress
+            .bar
+            .set_style(ProgressStyle::with_template("{human_pos} {msg}, {per_sec:0}").expect("a template"));
+        progress.bar.unset_length();
+        progress
+    }
+
     /// Updates both the completed count and the total.
     pub(crate) fn set_done_and_total(&mut self, done: u64, total: u64) {
         self.bar.set_length(total);
@@ -60,7 +70,9 @@ impl Progress {
     }
 
     fn line(&self, done: u64) -> String {
-        let total = HumanCount(self.bar.length().unwrap_or_default());
+        let Some(total) = self.bar.length().map(HumanCount) else {
+            return format!("{} {}, {:.0}/s", HumanCount(done), self.what, self.bar.per_sec());
+        };
         if done == 0 {
             // Without a rate, the estimate would be "0 seconds left".
             return format!("0 of {total} {}", self.what);
@@ -109,5 +121,6 @@ mod tests {
         let progress = Progress::begin("rows sent", 12_000);
         assert_eq!(progress.line(0), "0 of 12,000 rows sent");
         assert!(progress.line(1500).starts_with("1,500 of 12,000 rows sent, "), "{}", progress.line(1500));
+        assert!(Progress::without_total("rows deleted").line(1500).starts_with("1,500 rows deleted, "));
     }
 }

@@ -8,9 +8,12 @@ namespace Postrider;
 public static class Outbox
 {
     // Every value is sent as text and cast in SQL, so the provider's type mapping does not matter.
+    // The default id is the expression of postrider.uuidv7, which the schemas of releases before 0.4 lack.
     private const string Columns = """
         $1::text, $2::text, $3::text, $4::json,
-            id => coalesce($5::uuid, gen_random_uuid()), event_version => $6::integer, headers => $7::jsonb,
+            id => coalesce($5::uuid, (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0')
+                || '7' || substr(gen_random_uuid()::text, 16))::uuid),
+            event_version => $6::integer, headers => $7::jsonb,
             occurred_at => coalesce($8::timestamptz, now()), aggregate_seq => $9::bigint,
             correlation_id => $10::text, causation_id => $11::text, traceparent => $12::text,
             routing_key => $13::text, exchange => $14::text, content_type => $15::text

@@ -42,9 +42,13 @@ type Event struct {
 	ContentType string
 }
 
+// newID is the expression of postrider.uuidv7, which the schemas of releases before 0.4 lack.
+const newID = `(lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0')
+	|| '7' || substr(gen_random_uuid()::text, 16))::uuid`
+
 // columns are the arguments that postrider.emit and postrider.schedule share.
 const columns = `$1, $2, $3, nullif($4, 'null')::json,
-	id => coalesce($5::uuid, gen_random_uuid()), event_version => $6, headers => nullif($7, 'null')::jsonb,
+	id => coalesce($5::uuid, ` + newID + `), event_version => $6, headers => nullif($7, 'null')::jsonb,
 	occurred_at => coalesce($8, now()), aggregate_seq => $9, correlation_id => $10, causation_id => $11,
 	traceparent => $12, routing_key => $13, exchange => $14, content_type => $15`
 

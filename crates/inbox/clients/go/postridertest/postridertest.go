@@ -42,9 +42,13 @@ func Install(ctx context.Context, db any, scripts ...string) error {
 	if len(scripts) == 0 {
 		return errors.New("pass schema.sql, inbox.sql and inbox_deferred.sql: `postrider sql NAME` prints each file")
 	}
+	script, lock := strings.Join(scripts, "\n"), ""
+	// The files of releases before 0.4 do not serialize concurrent runs themselves.
+	if !strings.Contains(script, "'postrider init'") {
+		lock = "perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));"
+	}
 	// The scripts are encoded, so that no driver finds placeholders in them.
-	return run(ctx, db, fmt.Sprintf(`do $$ begin perform pg_advisory_xact_lock(1886352246, 0);
-		execute convert_from(decode('%x', 'hex'), 'utf8'); end $$`, strings.Join(scripts, "\n")), nil)
+	return run(ctx, db, fmt.Sprintf("do $$ begin %s execute convert_from(decode('%x', 'hex'), 'utf8'); end $$", lock, script), nil)
 }
 
 // Reset deletes all events, timers and cancellations, and the inbox's handled and deferred messages.

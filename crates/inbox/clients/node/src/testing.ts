@@ -64,7 +64,7 @@ export async function install(client: Transaction): Promise<void> {
     readFileSync(join(__dirname, name), 'hex'),
   );
   const script = `convert_from(decode('${files.join('')}', 'hex'), 'utf8')`;
-  const statement = `do $$ begin perform pg_advisory_xact_lock(1886352246, 0); execute ${script}; end $$`;
+  const statement = `do $$ begin execute ${script}; end $$`;
   await fetch(asQueryable(client), [statement]);
 }
 

@@ -52,10 +52,7 @@ def install_statement() -> str:
         Path(__file__).with_name("sql") / name for name in ("schema.sql", "inbox.sql", "inbox_deferred.sql")
     ]
     script = b"\n".join(file.read_bytes() for file in files).hex()
-    return (
-        "do $$ begin perform pg_advisory_xact_lock(1886352246, 0);"
-        f" execute convert_from(decode('{script}', 'hex'), 'utf8'); end $$"
-    )
+    return f"do $$ begin execute convert_from(decode('{script}', 'hex'), 'utf8'); end $$"
 
 
 def read_events(text: str) -> list[Event]:

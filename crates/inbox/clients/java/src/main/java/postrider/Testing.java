@@ -42,7 +42,7 @@ public final class Testing {
     /** Creates the outbox and the inbox, or brings them up to date. */
     public static void install(Connection database) throws SQLException {
         // The files are encoded, so that the driver finds no placeholders or escapes in them.
-        execute(database, "perform pg_advisory_xact_lock(1886352246, 0); execute convert_from(decode('"
+        execute(database, "execute convert_from(decode('"
                 + asHex("schema.sql") + asHex("inbox.sql") + asHex("inbox_deferred.sql") + "', 'hex'), 'utf8');");
     }
 
