@@ -2,10 +2,13 @@
 
 use serde::Serialize;
 use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::prune::inbox::query_by_index;
 use crate::sql::schema::RELATION;
 
 /// A message in an inbox; its fields are the keys of `--json`.
@@ -58,25 +61,7 @@ pub struct InboxFilter {
     pub completed: bool,
 }
 
-/// The select list for [`InboxRow`].
-const COLUMNS: &str = r#"consumer, source, message_id,
-    case when status = 'processing' and lease_until <= clock_timestamp() then 'reconcile' else status end,
-    attempts, lease_owner,
-    to_char(received_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
-    to_char(completed_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), outcome, last_error"#;
-
-/// A subquery for the rows with message id $2. No index starts with the id, so it emulates a skip scan: one
-/// primary key lookup per distinct consumer and source.
-const BY_MESSAGE_ID: &str = "(
-    with recursive place (at_consumer, at_source) as (
-        (select consumer, source from postrider.inbox order by consumer, source limit 1)
-        union all
-        select following.consumer, following.source from place, lateral (
-            select consumer, source from postrider.inbox
-            where (consumer, source) > (at_consumer, at_source) order by consumer, source limit 1) following)
-    select found.* from place, lateral (
-        select * from postrider.inbox
-        where consumer = at_consumer and source = at_source and message_id = $2 limit 1) found) inbox";
+const BY_ID: &str = include_str!("inbox_rows/by_id.sql");
 
 const RETRY: &str = "
     update postrider.inbox set status = 'received', attempts = 0, lease_until = null
@@ -97,21 +82,18 @@ impl Admin {
         self.exists("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await
     }
 
-    /// Lists up to `limit` matching messages, oldest first.
+    /// Lists up to `limit` matching messages, oldest first. Of the completed ones, it takes those that were completed first.
     pub async fn inbox_rows(&self, filter: &InboxFilter, limit: u32) -> Result<Vec<InboxRow>, Error> {
-        let rows = if filter.message_id.is_some() { BY_MESSAGE_ID } else { "postrider.inbox" };
-        let statement = format!(
-            "select {COLUMNS} from {rows}
-             where ($1 is null or consumer = $1) and ($2 is null or message_id = $2)
-                 and ($3 = 'all' or status <> 'completed')
-             order by received_at limit $4::int"
-        );
-        let completed = if filter.completed { "all" } else { "" };
-        let limit = limit.to_string();
-        let parameters =
-            [filter.consumer.as_deref(), filter.message_id.as_deref(), Some(completed), Some(&limit)];
-        let rows =
-            self.query_nullable("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let InboxFilter { consumer, message_id, completed } = filter;
+        let rows = if let Some(id) = message_id {
+            by_id(self, consumer.as_deref(), None, id, *completed, limit).await?
+        } else {
+            let limit = i64::from(limit);
+            let parameters: [Parameter<'_>; 3] =
+                [(consumer, Type::TEXT), (completed, Type::BOOL), (&limit, Type::INT8)];
+            let statement = include_str!("inbox_rows/oldest_first.sql");
+            query_by_index(self, "read the inbox", Operation::ReadInbox, statement, &parameters).await?
+        };
         Ok(rows.iter().map(row).collect())
     }
 
@@ -122,21 +104,13 @@ impl Admin {
         message_id: &str,
         source: Option<&str>,
     ) -> Result<Vec<InboxRecord>, Error> {
-        let statement = format!(
-            "select {COLUMNS}, encode(content_sha256, 'hex'),
-                 to_char(lease_until at time zone 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), fence
-             from {BY_MESSAGE_ID}
-             where consumer = $1 and ($3 is null or source = $3)
-             order by source limit 100"
-        );
-        let parameters = [Some(consumer), Some(message_id), source];
-        let rows =
-            self.query_nullable("read the inbox", Operation::ReadInbox, &statement, &parameters).await?;
+        let mut rows = by_id(self, Some(consumer), source, message_id, true, 100).await?;
+        rows.sort_by_cached_key(|row| row.get::<_, String>("source"));
         let record = |found: &Row| InboxRecord {
             row: row(found),
-            content_sha256: found.get(10),
-            lease_until: found.get(11),
-            fence: found.get(12),
+            content_sha256: found.get("content_sha256"),
+            lease_until: found.get("lease_until"),
+            fence: found.get("fence"),
         };
         Ok(rows.iter().map(record).collect())
     }
@@ -155,17 +129,36 @@ impl Admin {
     }
 }
 
+async fn by_id(
+    admin: &Admin,
+    consumer: Option<&str>,
+    source: Option<&str>,
+    message_id: &str,
+    completed: bool,
+    limit: u32,
+) -> Result<Vec<Row>, Error> {
+    let limit = i64::from(limit);
+    let parameters: [Parameter<'_>; 5] = [
+        (&consumer, Type::TEXT),
+        (&source, Type::TEXT),
+        (&message_id, Type::TEXT),
+        (&completed, Type::BOOL),
+        (&limit, Type::INT8),
+    ];
+    query_by_index(admin, "read the inbox", Operation::ReadInbox, BY_ID, &parameters).await
+}
+
 fn row(row: &Row) -> InboxRow {
     InboxRow {
-        consumer: row.get(0),
-        source: row.get(1),
-        message_id: row.get(2),
-        status: row.get(3),
-        attempts: row.get(4),
-        lease_owner: row.get(5),
-        received_at: row.get(6),
-        completed_at: row.get(7),
-        outcome: row.get(8),
-        last_error: row.get(9),
+        consumer: row.get("consumer"),
+        source: row.get("source"),
+        message_id: row.get("message_id"),
+        status: row.get("status"),
+        attempts: row.get("attempts"),
+        lease_owner: row.get("lease_owner"),
+        received_at: row.get("received_at"),
+        completed_at: row.get("completed_at"),
+        outcome: row.get("outcome"),
+        last_error: row.get("last_error"),
     }
 }

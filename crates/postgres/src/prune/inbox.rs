@@ -5,7 +5,11 @@
 
 use std::time::Duration;
 
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 
@@ -21,49 +25,97 @@ pub struct Prunable {
     pub failed: bool,
 }
 
-const PRUNE: &str = "select postrider.inbox_prune($1::interval, consumer => $2)::text";
+/// The most rows of one consumer that a transaction deletes.
+const BATCH: i32 = 1000;
 
-/// Deletes one batch, using the index `inbox_open`.
-const PRUNE_FAILED: &str = "with gone as (
-        delete from postrider.inbox where ctid = any (array(
-            select ctid from postrider.inbox
-            where status = 'failed' and received_at < clock_timestamp() - $1::interval
-                and ($2 is null or consumer = $2)
-            order by received_at limit 1000
-            for update skip locked))
-        returning 1)
-    select count(*)::text from gone";
+/// The limit for a statement, which may have to count millions of rows.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-const COUNT_FAILED: &str = "select count(*)::text from postrider.inbox
-    where status = 'failed' and received_at < clock_timestamp() - $1::interval and ($2 is null or consumer = $2)";
-
-const COUNT: &str = "select coalesce(sum((
-        select count(*) from postrider.inbox i
-        where i.consumer = c.consumer and i.status = 'completed'
-            and i.completed_at < postrider.inbox_horizon(c.consumer, $1::interval))), 0)::bigint::text
-    from (select distinct consumer from postrider.inbox where $2 is null or consumer = $2) c";
+/// Leaves the planner only the order of an index. The statistics of an inbox are often stale, and they cannot tell how
+/// many rows a consumer has whose name is found during the statement.
+const BY_INDEX: &str = "set local enable_seqscan = off; set local enable_bitmapscan = off;
+    set local enable_sort = off; set local enable_incremental_sort = off";
 
 impl Admin {
     /// Counts the rows that would be pruned.
     pub async fn inbox_prunable(&self, rows: &Prunable) -> Result<u64, Error> {
-        let statement = if rows.failed { COUNT_FAILED } else { COUNT };
-        rows.run(self, "count inbox rows", Operation::ReadInbox, statement).await
+        let statement = if rows.failed {
+            include_str!("inbox/count_failed.sql")
+        } else {
+            include_str!("inbox/count_completed.sql")
+        };
+        let age = rows.age();
+        let parameters: [Parameter<'_>; 2] = [(&rows.consumer, Type::TEXT), (&age, Type::TEXT)];
+        let counted =
+            query_by_index(self, "count inbox rows", Operation::ReadInbox, statement, &parameters).await?;
+        Ok(counted[0].get::<_, i64>("rows").cast_unsigned())
     }
 
     /// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
     pub async fn inbox_prune(&self, rows: &Prunable) -> Result<u64, Error> {
-        let (statement, operation) =
-            if rows.failed { (PRUNE_FAILED, Operation::DeleteInbox) } else { (PRUNE, Operation::CallInbox) };
-        rows.run(self, "prune the inbox", operation, statement).await
+        delete_batch(self, rows, &mut None).await
     }
 }
 
 impl Prunable {
-    /// Runs a statement that takes the age and the consumer, and returns a number of rows.
-    async fn run(&self, admin: &Admin, what: &str, operation: Operation, sql: &str) -> Result<u64, Error> {
-        let age = format!("{} seconds", self.older_than.as_secs());
-        let rows =
-            admin.query_nullable(what, operation, sql, &[Some(&age), self.consumer.as_deref()]).await?;
-        Ok(rows.first().and_then(|row| row.get::<_, &str>(0).parse().ok()).unwrap_or(0))
+    fn age(&self) -> String {
+        format!("{} seconds", self.older_than.as_secs())
+    }
+}
+
+/// Deletes all selected rows, and returns their number. `on_progress` gets the number so far after each batch.
+#[doc(hidden)]
+pub async fn prune_inbox(
+    admin: &Admin,
+    rows: &Prunable,
+    on_progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<u64, Error> {
+    let (mut total, mut reached) = (0, None);
+    loop {
+        let deleted = delete_batch(admin, rows, &mut reached).await?;
+        total += deleted;
+        on_progress(total);
+        // The rows of a busy consumer keep coming of age, so there may never be an empty batch.
+        if deleted < BATCH.unsigned_abs().into() {
+            return Ok(total);
+        }
+    }
+}
+
+/// Deletes one batch. For failed rows, it starts at the time `reached` and advances it.
+async fn delete_batch(admin: &Admin, rows: &Prunable, reached: &mut Option<String>) -> Result<u64, Error> {
+    let age = rows.age();
+    let parameters: [Parameter<'_>; 4] =
+        [(&rows.consumer, Type::TEXT), (&age, Type::TEXT), (&BATCH, Type::INT4), (&*reached, Type::TEXT)];
+    let (operation, statement, parameters) = if rows.failed {
+        (Operation::DeleteInbox, include_str!("inbox/failed.sql"), &parameters[..])
+    } else {
+        (Operation::CallInbox, include_str!("inbox/completed.sql"), &parameters[..3])
+    };
+    let result = query_by_index(admin, "prune the inbox", operation, statement, parameters).await?;
+    *reached = result[0].get("reached");
+    Ok(result[0].get::<_, i64>("deleted").cast_unsigned())
+}
+
+/// Runs a statement on the inbox in a transaction of its own, with plans that follow its indexes.
+pub(crate) async fn query_by_index(
+    admin: &Admin,
+    what: &str,
+    operation: Operation,
+    statement: &str,
+    parameters: &[Parameter<'_>],
+) -> Result<Vec<Row>, Error> {
+    admin.begin(what).await?;
+    let rows = async {
+        admin.batch(what, operation, BY_INDEX).await?;
+        admin.query_within(what, operation, STATEMENT_TIMEOUT, statement, parameters).await
+    };
+    match rows.await {
+        Ok(rows) => admin.end(what, "commit").await.map(|()| rows),
+        Err(error) => {
+            // If the rollback fails, the connection is gone and the server rolls back.
+            let _ = admin.end(what, "rollback").await;
+            Err(error)
+        }
     }
 }

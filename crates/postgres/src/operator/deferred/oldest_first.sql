@@ -12,7 +12,9 @@ select d.number, d.consumer, d.queue, d.source, d.message_id, d.aggregate, d.seq
     ) as is_follower
 from postrider.inbox_deferred d
 where ($1 is null or d.consumer = $1) and ($2 is null or d.source = $2) and ($3 is null or d.message_id = $3)
-    and (cardinality($4) = 0 or d.aggregate = any ($4)) and d.number between $5 and $6
+    and (cardinality($4) = 0 or d.aggregate = any ($4)
+        and hashtextextended(d.aggregate, 0) = any (array(select hashtextextended(unnest($4), 0))))
+    and d.number between $5 and $6
     and ($7 is null or (d.state = 'stopped') = $7)
 order by d.number
 limit $8

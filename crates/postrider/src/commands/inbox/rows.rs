@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, InboxRecord, InboxRow, Prunable};
+use postrider_postgres::{Admin, InboxRecord, InboxRow, Prunable, prune_inbox};
 
 use crate::commands::unconfirmed;
+use crate::output::progress::Progress;
 use crate::output::table::{count, escape, escape_or_dash, or_dash, properties};
 use crate::output::{notice, print, print_json};
 
@@ -88,10 +89,10 @@ pub(super) async fn prune(
             "{lost}; nothing was deleted: use --dry-run to count the rows, or --yes to confirm"
         )));
     }
-    let mut total = 0;
-    while let pruned @ 1.. = admin.inbox_prune(rows).await? {
-        total += pruned;
-    }
+    // Counting the rows first would need privileges on the table, which a consumer's role lacks.
+    let mut progress = Progress::without_total("rows deleted");
+    let total = prune_inbox(admin, rows, &mut |deleted| progress.set_done(deleted)).await?;
+    drop(progress);
     print(&format!("deleted {}\n", count(total, kind)))?;
     Ok(ExitCode::SUCCESS)
 }

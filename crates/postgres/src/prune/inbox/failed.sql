@@ -1,0 +1,11 @@
+-- Deletes a batch of failed rows.
+-- $1 consumer, $2 age, $3 batch, $4 the time that the previous batch has reached
+with gone as (
+    delete from postrider.inbox where ctid = any (array(
+        select ctid from postrider.inbox
+        where status = 'failed' and ($1 is null or consumer = $1)
+            and received_at >= coalesce($4::timestamptz, '-infinity') and received_at < now() - $2::interval
+        order by received_at limit $3
+        for update skip locked))
+    returning received_at)
+select count(*) as deleted, max(received_at)::text as reached from gone
