@@ -130,9 +130,6 @@ if to_regproc('postrider.emit') is not null then
     -- Everybody may, unless the database's default privileges say otherwise.
     grant execute on function postrider.emit to postrider_writer;
 end if;
-if to_regproc('postrider.uuidv7') is not null then
-    grant execute on function postrider.uuidv7 to postrider_writer;
-end if;
 if to_regproc('postrider.schedule') is not null then
     grant execute on function postrider.schedule to postrider_writer;
 end if;

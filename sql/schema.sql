@@ -32,8 +32,8 @@ create schema if not exists postrider;
 -- event once its transaction commits. With the WAL source the relay does not need the row afterwards, but
 -- `postrider recover` and `postrider replay` can only send rows that still exist.
 --
--- The default id repeats the expression of postrider.uuidv7, so that it needs no privilege, and so that a copy of the
--- table does not depend on this schema.
+-- The default id, here and in emit and schedule, repeats the expression of postrider.uuidv7. It thus needs no privilege,
+-- and a copy of the table does not depend on this schema.
 create table if not exists postrider.outbox (
     id             uuid primary key default (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid,
     aggregate_type text not null,
@@ -353,7 +353,8 @@ end if;
 
 -- Returns a UUID of version 7: the time in milliseconds, the version, and the rest of a random UUID. Such ids are added
 -- at the end of an index, whereas random ones change a different page each, which is then written to the WAL in full.
-create or replace function postrider.uuidv7() returns uuid language plpgsql parallel safe as $$
+create or replace function postrider.uuidv7() returns uuid
+language plpgsql parallel safe set search_path = pg_catalog, pg_temp as $$
 begin
     return (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
 end
@@ -412,7 +413,7 @@ create or replace function postrider.emit(
     aggregate_id   text,
     event_type     text,
     payload        json,
-    id             uuid default postrider.uuidv7(),
+    id             uuid default (lpad(to_hex(floor(date_part('epoch',clock_timestamp()) * 1000)::bigint),12,'0') || '7' || substr(gen_random_uuid()::text,16))::uuid,
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),
@@ -555,7 +556,7 @@ create or replace function postrider.schedule(
     payload        json,
     due_at         timestamptz,
     name           text default null,
-    id             uuid default postrider.uuidv7(),
+    id             uuid default (lpad(to_hex(floor(date_part('epoch',clock_timestamp()) * 1000)::bigint),12,'0') || '7' || substr(gen_random_uuid()::text,16))::uuid,
     event_version  integer default 1,
     headers        jsonb default null,
     occurred_at    timestamptz default now(),

@@ -51,7 +51,7 @@ union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'protected ' || proname from p where not (prosecdef and has_function_privilege('public', oid, 'execute'))
 union all select 'default ' || proname || ' ' || call[1]
-    from p, regexp_matches(pg_get_function_arguments(p.oid), 'DEFAULT ([a-z0-9_.]+[(][)])', 'g') call
+    from p, regexp_matches(pg_get_function_arguments(p.oid), '([a-z0-9_.]+[(][)])', 'g') call
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
     from objects cross join aclexplode(acl) left join pg_roles r on r.oid = grantee
     where grantee = 0 or starts_with(rolname, 'postrider')";
@@ -174,7 +174,7 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
 }
 
 /// A function's body, and what a release may change without changing the body: the names of the settings in its SET
-/// clauses, and the functions that provide the defaults of its parameters.
+/// clauses, and the functions without arguments that the defaults of its parameters call.
 fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
     let mut parts = sql.split("$$");
     let (header, body) = (parts.next()?, parts.next()?);
@@ -182,7 +182,9 @@ fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
     let words: Vec<_> = code.flat_map(str::split_whitespace).collect();
     let clauses = words.windows(2).filter_map(|pair| match (pair[0], pair[1].split_once("()")) {
         ("set", _) => Some(format!("setting {name} {}", pair[1])),
-        ("default", Some((call, _))) => Some(format!("default {name} {call}()")),
+        (before, Some((call, _))) if before != "function" => {
+            Some(format!("default {name} {}()", call.rsplit(['(', ',']).next()?))
+        }
         _ => None,
     });
     Some(std::iter::once(format!("body {name} {body}")).chain(clauses).collect())

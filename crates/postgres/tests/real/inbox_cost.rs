@@ -70,11 +70,9 @@ async fn listing_and_pruning_cost_the_same_in_a_larger_inbox() -> Result<()> {
     let small = costs("inbox_small", 4000, 2).await?;
     let large = costs("inbox_large", 40_000, 20).await?;
     println!("buffers to list all, list one consumer, show and prune: {small:?}, then {large:?}");
-    // The indexes are one level deeper, and a list of all consumers looks each one up.
-    assert!(
-        small.iter().zip(large).all(|(small, large)| large <= 2 * small + 20 * 15),
-        "{small:?}, {large:?}"
-    );
+    // The listed rows are on more pages, between those of more consumers. The first list also looks each consumer up.
+    let limits = [small[0] + 100 + 20 * 15, small[1] + 100, small[2] * 3, small[3] * 3 / 2];
+    assert!(large.iter().zip(limits).all(|(used, limit)| *used <= limit), "{small:?}, then {large:?}");
     Ok(())
 }
 

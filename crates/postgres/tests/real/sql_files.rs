@@ -149,9 +149,10 @@ async fn ids_have_version_7_unless_the_owner_has_chosen_another_default() -> Res
     assert!(env.sql.query(code, &[]).await?.is_empty());
 
     // The functions of an earlier release differ only in their defaults.
-    let earlier = "do $$ declare f text; begin
+    let earlier =
+        "do $$ declare f text; id text := pg_get_function_arg_default('postrider.emit'::regproc, 5); begin
             foreach f in array '{postrider.emit, postrider.schedule}'::text[] loop
-                execute replace(pg_get_functiondef(f::regproc), 'postrider.uuidv7()', 'gen_random_uuid()');
+                execute replace(pg_get_functiondef(f::regproc), id, 'gen_random_uuid()');
             end loop;
         end $$; drop function postrider.uuidv7;";
     for (before, default, expected) in [
