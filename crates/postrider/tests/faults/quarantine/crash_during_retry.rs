@@ -10,9 +10,11 @@ use testenv::{Sql, eventually};
 
 use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario};
 
-/// The number of the aggregate's events when the retry starts. [`ALL`] is the number at the end.
+/// The number of the aggregate's events that a retry starts with.
 const PARKED: i64 = 400;
-const ALL: i64 = 600;
+
+/// The number of events that are added before each crash.
+const ADDED: i64 = 40;
 
 /// Writes the aggregate's next events, each in its own transaction.
 async fn write_next(sql: &Sql, from: i64, to: i64) -> Result<()> {
@@ -30,6 +32,20 @@ async fn write_next(sql: &Sql, from: i64, to: i64) -> Result<()> {
         .replace(":from", &from.to_string())
         .replace(":to", &to.to_string());
     sql.batch_execute(&block).await.context("write the aggregate's next events")
+}
+
+/// Quarantines the aggregate's next events behind one whose exchange is missing. Then it creates the exchange and starts a
+/// retry. `written` is the number of the aggregate's events so far.
+async fn start_retry(scenario: &Scenario, sql: &Sql, written: &mut i64) -> Result<()> {
+    let late = scenario.env.scope.named(&format!("late{written}"));
+    scenario.write_event(&TestEvent { exchange: Some(&late), ..TestEvent::new("a", *written + 1) }).await?;
+    write_next(sql, *written + 2, *written + PARKED).await?;
+    *written += PARKED;
+    let is_parked = |found: &Quarantine| i64::try_from(found.undelivered()).is_ok_and(|rows| rows >= PARKED);
+    scenario.wait_quarantine("the aggregate to be parked", is_parked).await?;
+    scenario.env.queue.bind(&late, "#").await?;
+    scenario.servers.rabbitmq.remember_queues().await?;
+    scenario.retry().await.map(drop)
 }
 
 /// Waits until `count` quarantine rows, or all of them, are delivered.
@@ -63,29 +79,26 @@ mod extended {
     #[tokio::test]
     async fn retry_survives_relay_and_broker_crashes() -> Result<()> {
         let load = Load { orders: 100, transactions_per_second: Some(40.0), ..Load::default() };
-        // The rate limit makes the retry last through all crashes.
+        // The rate limit makes the retry last for several crashes.
         let options = Options { load, ..Options::default() }.set("limits.events_per_second", "400");
         run_scenario("retry under fire", options, async |scenario| {
             scenario.start_under_load().await?;
-            let late = scenario.env.scope.named("late");
-            scenario.write_event(&TestEvent { exchange: Some(&late), ..TestEvent::new("a", 1) }).await?;
-            let sql = scenario.env.sql().await?;
-            write_next(&sql, 2, PARKED).await?;
-            let all = usize::try_from(PARKED)?;
-            scenario.wait_quarantine("the aggregate to be parked", |found| found.rows().len() >= all).await?;
-            scenario.env.queue.bind(&late, "#").await?;
-            scenario.servers.rabbitmq.remember_queues().await?;
-            scenario.retry().await?;
+            let (sql, mut written) = (scenario.env.sql().await?, 0);
+            start_retry(scenario, &sql, &mut written).await?;
 
             let mut random = fastrand::Rng::with_seed(4);
             let mut retried = 0;
             // For each crash, the rows that were already marked as delivered and must not be sent again.
             let mut marked = Vec::new();
-            for (number, broker) in [false, true, false, true, false].into_iter().enumerate() {
+            for broker in [false, true, false, true, false] {
                 retried += random.usize(30..80);
                 wait_retried(scenario, retried).await?;
-                let from = PARKED + 1 + 40 * i64::try_from(number)?;
-                write_next(&sql, from, from + 39).await?;
+                write_next(&sql, written + 1, written + ADDED).await?;
+                written += ADDED;
+                // On a busy machine, the relay can finish the retry while this test waits for a server.
+                if scenario.quarantine().await?.undelivered() == 0 {
+                    start_retry(scenario, &sql, &mut written).await?;
+                }
                 let undelivered = scenario.quarantine().await?.undelivered();
                 ensure!(undelivered > 0, "the retry finished before the crash");
                 marked.push(delivered(scenario).await?);
@@ -110,7 +123,7 @@ mod extended {
             })
             .await?;
             let rows = scenario.quarantine().await?.rows().len();
-            println!("{rows} of {ALL} events of the aggregate went through the quarantine");
+            println!("{rows} of {written} events of the aggregate went through the quarantine");
             let deliveries = scenario.verify().await?;
             let resent = resent(&marked, &deliveries);
             ensure!(resent.is_empty(), "delivered rows were sent again: {resent:?}");
