@@ -90,7 +90,7 @@ fn quarantine_summary(quarantine: &Undelivered) -> String {
         return "empty".to_owned();
     }
     let more = if *complete { "" } else { ", and more" };
-    format!("{parked} parked, {released} released{more} ({})", by_reason(reasons))
+    format!("{parked} quarantined, {released} retrying{more} ({})", by_reason(reasons))
 }
 
 fn by_reason(counts: &BTreeMap<String, impl Display>) -> String {
@@ -248,7 +248,7 @@ mod tests {
              position   0/10, the server is at 0/800\n\
              lag        1.9 kB\n\
              retained   unknown (no limit)\n\
-             quarantine 12 parked, 3 released (follower 10, unrouted 5)\n\
+             quarantine 12 quarantined, 3 retrying (follower 10, unrouted 5)\n\
              relay      no relay answers\n"
         );
         report.slot = None;

@@ -216,7 +216,7 @@ async fn status_counts_undelivered_events() -> Result<()> {
     env.park_some().await?;
     for program in [admin, &env.operator(), &env.program] {
         let (printed, _) = expect(program, "status", 0).await?;
-        let expected = "\nquarantine 5 parked, 1 released \
+        let expected = "\nquarantine 5 quarantined, 1 retrying \
                         (bad_header 1, follower 2, null_column 1, unconfirmed 1, unrouted 1)\n";
         assert!(printed.contains(expected), "{printed}");
     }
