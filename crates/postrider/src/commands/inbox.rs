@@ -12,7 +12,7 @@ use postrider_postgres::deferred::{PAGE, Selection, oldest_first};
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRecord, Prunable};
 
 use crate::cli::{Inbox, MessageSelection};
-use crate::config::{Config, build};
+use crate::config::Config;
 use crate::output::notice;
 
 /// The usual cause is that `postgres.url` still points to the producer's database.
@@ -30,7 +30,7 @@ enum Target {
 }
 
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
-    let admin = &Admin::connect(&build::server(config)?.allow_pooler()).await?;
+    let admin = &Admin::connect(&super::server(config)?.allow_pooler()).await?;
     if !admin.has_inbox().await? {
         bail!(NO_INBOX);
     }

@@ -16,7 +16,7 @@ use crate::run::recovery::plan::{Policy, Step};
 
 /// Prints each object as `created` or `present`, followed by the next command to run.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
-    let server = build::server(config)?;
+    let server = super::server(config)?;
     if init.inbox {
         let admin = Admin::connect(&server.allow_pooler()).await?;
         check_subscribers(init, &admin, None).await?;

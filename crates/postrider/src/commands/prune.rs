@@ -13,7 +13,7 @@ use crate::output::{notice, print, print_json};
 
 /// Prunes each outbox table. Without `--yes` the rows are only counted.
 pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
-    let (server, target) = (build::server(config)?, build::target(config)?);
+    let (server, target) = (super::server(config)?, build::target(config)?);
     let retention = build::retention(config, args.older_than);
     let admin = Admin::connect(&server).await?;
     let delivered = admin.delivered_xid(&target).await.inspect_err(|_| {
