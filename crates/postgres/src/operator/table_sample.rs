@@ -10,6 +10,7 @@ use crate::preflight::untrusted_code::Access;
 use crate::quarantine::looks_like_due_time;
 use crate::source::backfill::frames;
 use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::quoted;
 use crate::sql::target::TableName;
 
 /// The columns of a table that replication sends, and optionally some of its rows.
@@ -142,6 +143,17 @@ impl Admin {
 }
 
 impl TableSample {
+    /// Reads the `limit` latest rows. If an index begins with the column `time`, they are those with the latest event times.
+    /// Otherwise this is [`Admin::read_recent_rows`].
+    #[doc(hidden)]
+    pub async fn read_latest_rows(&mut self, admin: &Admin, time: &str, limit: u32) -> Result<(), Error> {
+        let (has_index, oid) = (include_str!("table_sample/has_time_index.sql"), self.outbox.oid.to_string());
+        if !admin.exists("inspect the table", Operation::Operate, has_index, &[&oid, time]).await? {
+            return admin.read_recent_rows(self, limit).await;
+        }
+        admin.read_rows(self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await
+    }
+
     /// Finds a column by its exact name.
     pub fn column(&self, name: &str) -> Option<&TableColumn> {
         self.columns.iter().find(|column| column.name == name)

@@ -7,7 +7,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use postrider_postgres::{TableName, TableSample};
 use postrider_relay::internal::Item;
-use postrider_relay::{AggregateKey, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow};
+use postrider_relay::{
+    AggregateKey, EpochUnit, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow,
+};
 use serde::Serialize;
 
 use super::{column_types, connect, exit_code};
@@ -38,12 +40,13 @@ struct Entry {
 pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
     let target = build::target(config)?;
+    let time = config.outbox.columns().occurred_at.column;
     let (mut entries, mut problems) = (Vec::new(), Vec::new());
     for name in target.tables() {
         let mut table = admin.describe_table(name).await?;
         let mismatches = column_types::check(&config.outbox, name, &table);
         problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
-        admin.read_recent_rows(&mut table, args.limit).await?;
+        table.read_latest_rows(&admin, EpochUnit::split(&time).0, args.limit).await?;
         if table.rows.is_empty() {
             notice(&format!("{name} has no rows to preview"));
         }
