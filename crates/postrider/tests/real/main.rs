@@ -6,6 +6,7 @@
 //! Tests in a module named `extended` run only in the second tier. Tests in a module named `versioned` run in
 //! both tiers, on different server versions.
 
+mod aging;
 mod cli;
 mod compatibility;
 mod connections;
