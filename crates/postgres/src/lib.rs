@@ -83,7 +83,7 @@ pub use prune::inbox::{Prunable, prune_inbox};
 pub use prune::old_rows::Retention;
 pub use prune::outbox::Pruned;
 #[doc(hidden)]
-pub use prune::{activity::Activity, partitions::check_partitions};
+pub use prune::{activity::Activity, partitions::check_partitions, partitions::oldest_partition};
 pub use quarantine::Quarantine;
 #[doc(hidden)]
 pub use quarantine::rewrite::RebuiltMessage;

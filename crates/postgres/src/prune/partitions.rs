@@ -1,4 +1,4 @@
-//! Notices that nobody creates the daily partitions, so that all rows collect in the default partition.
+//! Finds out which days the outbox's daily partitions cover.
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -22,4 +22,14 @@ pub async fn check_partitions(admin: &Admin, target: &RelayTarget) -> Result<Opt
         FatalProblem::new(Reason::NoTable, "postrider.outbox has no partition for tomorrow", why)
             .fix("set prune.older_than = \"7d\"")
     }))
+}
+
+/// Returns the day of the oldest daily partition, such as `2026-01-31`. The timers of earlier days have been dropped.
+pub async fn oldest_partition(admin: &Admin, target: &RelayTarget) -> Result<Option<String>, Error> {
+    if !target.tables().contains(&TableName::default_outbox()) {
+        return Ok(None);
+    }
+    let statement = include_str!("partitions/oldest.sql");
+    let rows = admin.query("look for the daily partitions", Operation::Operate, statement, &[]).await?;
+    Ok(rows.first().and_then(|row| row.get("day")))
 }

@@ -46,7 +46,7 @@ struct Event {
     aggregate_type: Option<String>,
     aggregate_id: Option<String>,
     event_type: Option<String>,
-    /// The due time of a scheduled event. Otherwise the event's time, or its commit time if only the quarantine has it.
+    /// The due time, if that has passed. Otherwise the event's time, or its commit time if only the quarantine has it.
     time: Option<String>,
     due_at: Option<String>,
     /// Null unless the quarantine table has the event.

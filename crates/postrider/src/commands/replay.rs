@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, RelayTarget, ReplaySupport, Source};
+use postrider_postgres::{Admin, RelayTarget, ReplaySupport, Source, oldest_partition};
 use postrider_relay::{Reason, RowFilter};
 use serde::Serialize;
 
@@ -92,6 +92,9 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     if found.is_order_approximate() {
         notice(APPROXIMATE_ORDER);
     }
+    if filter.ids.is_empty() || found.len() < filter.ids.len() {
+        warn_about_dropped_timers(&admin, &target).await?;
+    }
     let json = replay.output.json;
     if !json {
         print_skipped(filtered, withdrawn)?;
@@ -163,6 +166,16 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(problem);
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+    if let Some(day) = oldest_partition(admin, target).await? {
+        notice(&format!(
+            "timers that were set before {day} may be missing even if they fired later, because a timer's row is dropped \
+             with its daily partition"
+        ));
+    }
+    Ok(())
 }
 
 fn print_skipped(filtered: usize, cancelled: usize) -> anyhow::Result<()> {

@@ -224,7 +224,14 @@ impl Model {
     pub(super) fn prune(&mut self) -> Accepted {
         determined(self.relays.iter().all(Relay::is_caught_up), "pruning while a relay is behind")?;
         let items = self.relays.iter().flat_map(|relay| &relay.items);
-        let kept: BTreeSet<_> = items.filter(|item| item.state.keeps_row()).map(|item| item.event).collect();
+        // The age of a timer counts from its due time, unless it is cancelled for every relay.
+        let waits_for_due_time = |item: &Item| {
+            let event = &self.events[&item.event];
+            let is_wanted = item.state == State::Scheduled || !item.is_replay && !item.is_withdrawn;
+            event.is_timed() && !event.is_due && !event.is_cancelled && is_wanted
+        };
+        let kept = items.filter(|item| item.state.keeps_row() || waits_for_due_time(item));
+        let kept: BTreeSet<_> = kept.map(|item| item.event).collect();
         let mut rows = 0;
         for event in self.events.values_mut().filter(|event| event.has_row) {
             self.touched.insert(event.id.0);

@@ -28,19 +28,19 @@ pub(crate) fn in_order(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> Strin
     numbered(outboxes, condition, |_| "null".to_owned())
 }
 
-/// Like [`in_order`], but a timer has the place of its due time.
+/// Like [`in_order`], but a timer that has fallen due has the place of its due time.
 pub(crate) fn by_due_time(outboxes: &[Outbox], condition: impl Fn(&Outbox) -> String) -> String {
     numbered(outboxes, condition, timer_time)
 }
 
-/// An SQL expression for the due time of the row `o` if the relay has scheduled it, and NULL otherwise.
+/// An SQL expression for the due time of the row `o` if it is a timer that has fallen due, and NULL otherwise.
 ///
 /// The commit time is unknown, so a row that was due within a moment of its insert counts as an ordinary event.
 fn timer_time(outbox: &Outbox) -> String {
     let Some(due) = outbox.due_time() else { return "null".to_owned() };
     let (written, time) = (outbox.written_time(), outbox.time().unwrap_or_else(|| "null".to_owned()));
     format!(
-        "case when {due} > {written} + interval '100 ms' and {} is null
+        "case when {due} > {written} + interval '100 ms' and {due} <= now() and {} is null
            and ({due} <= ({time})::timestamptz and {due} <= {written} + interval '1 s') is not true then {due} end",
         outbox.column(Role::AggregateSeq).as_deref().unwrap_or("null")
     )

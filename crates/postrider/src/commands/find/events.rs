@@ -33,7 +33,7 @@ pub(super) async fn collect(
         if is_filtered {
             (change, due_us) = unfiltered.map(&row.row, Position::default(), committed_us)?;
         }
-        let (mut event, aggregate) = from_row(row, change, due_us, with_payload);
+        let (mut event, aggregate) = from_row(row, change, due_us, found.now_us, with_payload);
         // Several tables can use the same id, and a recovery can store an event again.
         let key = aggregate.as_ref().map(AggregateHash::of);
         let is_own = |other: &mut &StoredEvent| {
@@ -43,7 +43,7 @@ pub(super) async fn collect(
         let candidates = stored.get_mut(&row.row.id.as_deref()).filter(|_| row.row.id.is_some());
         let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
         if let Some(own) = own.last() {
-            apply_stored(&mut event, own);
+            apply_stored(&mut event, own, found.now_us);
         } else if is_filtered {
             event.state = State::Filtered;
             "the row does not match outbox.only; if that column has changed since the insert, the event may have been sent".clone_into(&mut event.detail);
@@ -69,7 +69,7 @@ pub(super) async fn collect(
     rest.sort_by_key(|row| row.event.position);
     for row in rest {
         let mut event = Event::default();
-        apply_stored(&mut event, row);
+        apply_stored(&mut event, row, found.now_us);
         if with_payload {
             let message = admin.parked_message(slot, row.event.position, true).await?;
             event.payload = Some(message.and_then(|message| message.body).into());
@@ -97,10 +97,11 @@ fn from_row(
     row: &FoundRow,
     change: Change,
     due_us: Option<i64>,
+    now_us: i64,
     with_payload: bool,
 ) -> (Event, Option<AggregateKey>) {
     let mut event = Event { id: row.row.id.clone(), in_outbox: true, ..Event::default() };
-    event.time = due_us.and_then(rfc3339_us).or_else(|| row.row.time_us.and_then(rfc3339_us));
+    event.time = if_passed(due_us, now_us).or_else(|| row.row.time_us.and_then(rfc3339_us));
     event.due_at = due_us.map(due_at);
     let (aggregate, body) = match change {
         Change::Event(mapped) => {
@@ -127,6 +128,11 @@ fn from_row(
         .map(|(kind, id)| (kind.to_owned(), id.to_owned()))
         .unzip();
     (event, aggregate)
+}
+
+/// Formats a due time unless it is in the future.
+fn if_passed(due_us: Option<i64>, now_us: i64) -> Option<String> {
+    due_us.filter(|due_us| *due_us <= now_us).and_then(rfc3339_us)
 }
 
 fn due_at(due_us: i64) -> String {
@@ -205,7 +211,7 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
 }
 
 /// Takes the state and the message from a quarantine row.
-fn apply_stored(event: &mut Event, stored: &StoredEvent) {
+fn apply_stored(event: &mut Event, stored: &StoredEvent, now_us: i64) {
     let row = &stored.event;
     let by = row.changed_by.as_ref().map_or_else(String::new, |role| format!(" by {role}"));
     let at = row.changed_at.get(..19).unwrap_or_default();
@@ -252,7 +258,7 @@ fn apply_stored(event: &mut Event, stored: &StoredEvent) {
     if !event.in_outbox {
         (event.aggregate_type, event.aggregate_id) = (row.aggregate_type.clone(), row.aggregate_id.clone());
         event.event_type.clone_from(&row.event_type);
-        event.time = stored.due_us.and_then(rfc3339_us).or_else(|| Some(row.committed_at.clone()));
+        event.time = if_passed(stored.due_us, now_us).or_else(|| Some(row.committed_at.clone()));
     }
     let Some((exchange, key)) = row.exchange.as_ref().zip(row.routing_key.as_ref()) else { return };
     match event.routes.iter().position(|route| (&route.exchange, &route.routing_key) == (exchange, key)) {

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use serde_json::Value;
+use testenv::Scope;
 use testenv::consumer::drain;
 use testenv::relay::Program;
 
@@ -33,7 +34,7 @@ async fn a_timer_is_kept_found_and_replayed_by_its_due_time() -> Result<()> {
     let env = TestEnv::new("fired timers").await?;
     let mut relay = env.start_relay().await?;
     env.execute(&timer(0, "30 days", "1 year")).await?;
-    let ids = [env.text(&timer(3, "3 days", "1 s")).await?, env.text(&timer(30, "30 days", "1 s")).await?];
+    let ids = [env.text(&timer(3, "3 days", "2 s")).await?, env.text(&timer(30, "30 days", "2 s")).await?];
     env.wait_messages(&ids).await?;
     env.wait_acknowledged().await?;
     assert_eq!(json(&env.admin, "prune --older-than 7d --yes").await?[0]["rows"], 0);
@@ -45,13 +46,24 @@ async fn a_timer_is_kept_found_and_replayed_by_its_due_time() -> Result<()> {
     };
     assert_eq!(found("--since 1h").await?, "3 30");
     assert_eq!(found("--until 1h").await?, "");
-    assert_eq!(found("--since 1h --until 2999-01-01").await?, "3 30 0");
+    assert_eq!(found("--since 1h --until 2999-01-01").await?, "0 3 30");
     assert_eq!(found("--since tomorrow").await?, "0");
     let (printed, _) = expect(&env.admin, "replay --since 1h", 0).await?;
     assert!(printed.contains("all events were delivered"), "{printed}");
     let replayed = bodies(&env).await?;
     assert!(replayed == "3 30" || replayed == "30 3", "{replayed}");
     relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_replay_says_that_timers_are_dropped_with_their_partition() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("dropped timers").await?).await?;
+    env.execute(&expect(&env.admin, "sql outbox_partitioned", 0).await?.0).await?;
+    env.execute("select postrider.create_outbox_partitions(1, '2031-05-06Z')").await?;
+    env.admin.expect(testenv::Source::selected().init_arguments()).await?;
+    let (_, warning) = expect(&env.admin, "replay --since 1h --dry-run", 0).await?;
+    assert!(warning.contains("timers that were set before 2031-05-06"), "{warning}");
+    Ok(())
 }
 
 #[tokio::test]
@@ -103,7 +115,7 @@ async fn doctor_warns_about_pending_messages_until_they_are_rebuilt() -> Result<
     assert!(!is_outdated(&env).await?);
     env.expect_empty_queue().await?;
     expect(&env.admin, "scheduled send --all", 0).await?;
-    assert_eq!(bodies(&env).await?.matches(r#""aggregate_type":"order""#).count(), 2);
+    assert_eq!(bodies(&env).await?.matches(r#""messageId":"#).count(), 2);
 
     // Without its outbox row, an event still gets the new exchange.
     env.execute(&format!("{}; delete from postrider.outbox", timer(3, "0", "1 year"))).await?;
