@@ -101,8 +101,10 @@ async fn an_upgrade_gives_way_to_the_application() -> Result<()> {
                     migration.batch_execute(SCHEMA_SQL).await.err().map(|error| format!("{error:?}"))
                 };
                 let Some(error) = error else { return anyhow::Ok(()) };
-                // On a slow machine, the application can outlast all attempts.
-                anyhow::ensure!(error.contains(SqlState::LOCK_NOT_AVAILABLE.code()), "{error}");
+                // On a slow machine, the application can outlast all attempts. The last one waits beyond
+                // `deadlock_timeout`, so it may also end as a deadlock.
+                let gave_way = [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_DEADLOCK_DETECTED];
+                anyhow::ensure!(gave_way.iter().any(|state| error.contains(state.code())), "{error}");
             }
         };
         let work = async {

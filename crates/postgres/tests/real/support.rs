@@ -20,7 +20,7 @@ pub(crate) const RELAY: &str = "postrider_relay";
 pub(crate) const RELAY_PASSWORD: &str = "relay-secret";
 
 /// Leaves time for other tests' transactions to end.
-pub(crate) const INIT: SlotOptions = SlotOptions { wait: Duration::from_secs(20), failover: true };
+pub(crate) const INIT: SlotOptions = SlotOptions { wait: LIMIT, failover: true };
 
 /// The server for tests that affect only their own database.
 static SHARED: OnceCell<Postgres> = OnceCell::const_new();

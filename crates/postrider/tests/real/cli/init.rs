@@ -1,13 +1,12 @@
 //! `postrider init` creates missing objects, keeps existing ones, and cleans up when it times out.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions, Scope, Sql, eventually};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
-use crate::support::{LIMIT, TestEnv, expect, observe_for};
+use crate::support::{LIMIT, TestEnv, assert_no_secrets, expect};
 
 /// The main objects, in the order of their creation.
 const OBJECTS: [&str; 13] = [
@@ -161,19 +160,20 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     .await?;
 
     // On the second attempt, the blocking transaction commits while `init` waits.
-    let program = env.admin.clone();
-    let waiting = tokio::join!(expect(&program, "init", 0), async {
-        eventually("init to wait", LIMIT, async || {
-            let waits = "select count(*)::text from pg_stat_activity
-                         where query like 'select pg_create_logical%' and wait_event_type = 'Lock'";
-            Ok((env.text(waits).await? == "1").then_some(()))
-        })
-        .await?;
-        observe_for(Duration::from_millis(1100)).await;
-        writer.batch_execute("commit").await.context("commit")
-    });
-    let ((printed, stderr), ()) = (waiting.0?, waiting.1?);
-    assert!(stderr.contains(&named), "{stderr}");
+    let mut command = tokio::process::Command::from(env.admin.command(&["init"]));
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut init = command.spawn().context("start init")?;
+    let mut reports = BufReader::new(init.stderr.take().context("read its stderr")?).lines();
+    while let Some(line) = tokio::time::timeout(LIMIT, reports.next_line()).await?? {
+        assert_no_secrets(&line);
+        if line.contains(&named) {
+            writer.batch_execute("commit").await.context("commit")?;
+        }
+    }
+    // `init` can succeed only if it has named the transaction.
+    let output = tokio::time::timeout(LIMIT, init.wait_with_output()).await??;
+    ensure!(output.status.success(), "{output:?}");
+    let printed = String::from_utf8(output.stdout)?;
     let late = |object: &str| if object.contains("slot") { "created" } else { "present" };
     assert_objects(&printed, &env, late);
     env.grant().await?;

@@ -81,7 +81,13 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
     env.execute(&fix[0]).await?;
     expect(&env.program, "doctor", 0).await?;
     wait_for_row(&env.sql, "postrider.outbox where sent_at is not null").await?;
-    expect(&env.program, "prune --older-than 1d --yes", 0).await?;
+    // An open transaction of another test can delay the deletion.
+    eventually("the row to be pruned", LIMIT, async || {
+        expect(&env.program, "prune --older-than 1d --yes", 0).await?;
+        let is_deleted = "select exists (select from history.audit_log where operation = 'DELETE')::text";
+        Ok((env.text(is_deleted).await? == "true").then_some(()))
+    })
+    .await?;
     let audited =
         "select string_agg(operation, ' ') from history.audit_log where operation in ('UPDATE', 'DELETE')";
     assert_eq!(env.text(audited).await?, "UPDATE DELETE", "doctor's own changes were rolled back");

@@ -170,6 +170,13 @@ impl Cluster {
         Ok(relay)
     }
 
+    /// Kills the only relay and waits for its sessions to end, because a statement that it has sent may still commit.
+    pub(super) async fn kill_relay(&self, relay: &mut Relay) -> Result<()> {
+        relay.kill().await?;
+        let no_sessions = "select count(*) = 0 from pg_stat_activity where usename = 'postrider_relay'";
+        self.wait_until(self.primary, no_sessions).await
+    }
+
     /// Checks that `doctor` reports the finding `number` with `text` in it.
     pub(super) async fn expect_finding(&self, number: &str, text: &str) -> Result<()> {
         let output = self.program().output(&["doctor", "--json"]).await?;

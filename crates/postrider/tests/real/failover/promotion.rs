@@ -92,7 +92,7 @@ async fn generated_ids_are_the_same_after_a_promotion() -> Result<()> {
     cluster.env.set("outbox.id", "");
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
-    relay.kill().await?;
+    cluster.kill_relay(&mut relay).await?;
     // Without its stored position, the next relay starts at the copy of the slot.
     cluster.execute("delete from postrider.acknowledgement").await?;
     cluster.fail_over(1, Stop::Immediate).await?;

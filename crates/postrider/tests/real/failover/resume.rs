@@ -58,11 +58,16 @@ async fn a_position_that_proves_nothing_is_not_skipped_to() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_position_survives_a_rewrite_of_its_table() -> Result<()> {
     let mut cluster = Cluster::single("rewritten", PostgresOptions::default()).await?;
+    let slot_file = cluster.nodes[0].data_folder().join(format!("pg_replslot/{}/state", cluster.env.name()));
+    let old_slot = std::fs::read(&slot_file)?;
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
     relay.kill().await?;
     cluster.execute("vacuum (full, freeze) postrider.relay, postrider.acknowledgement").await?;
-    cluster.nodes[0].restart(Stop::Immediate).await?;
+    cluster.nodes[0].stop(Stop::Immediate).await?;
+    // The slot must fall back even if the server has just saved it.
+    std::fs::write(&slot_file, old_slot)?;
+    cluster.nodes[0].start_again().await?;
     let relay = cluster.start_relay().await?;
     relay.wait_log("resuming at", LIMIT).await?;
     assert_eq!(cluster.verify(cluster.deliver(&relay).await?).await?.duplicates, 0);
@@ -76,7 +81,7 @@ async fn an_old_snapshot_does_not_make_positions_more_expensive() -> Result<()> 
     report.batch_execute("begin isolation level repeatable read; select from postrider.outbox").await?;
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
-    relay.kill().await?;
+    cluster.kill_relay(&mut relay).await?;
     let version =
         async || anyhow::Ok(sql.query_one("select ctid::text from postrider.relay", &[]).await?.get(0));
     let store =

@@ -42,8 +42,9 @@ async fn a_position_that_cannot_be_stored_makes_the_relay_not_ready() -> Result<
     cluster.env.set("http.stalled_after_ms", "1000");
     let mut relay = cluster.start_relay().await?;
     let sql = cluster.sql(0).await?;
+    // Each position is a new row, so a row lock would miss the one that is being stored.
     for (fault, cause, repair) in [
-        ("begin; select from postrider.acknowledgement for update", "store the slot's position", "rollback"),
+        ("begin; lock postrider.acknowledgement in exclusive mode", "store the slot's position", "rollback"),
         (
             "alter table postrider.acknowledgement add constraint frozen check (false) not valid",
             "violates check constraint",

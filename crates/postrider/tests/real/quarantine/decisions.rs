@@ -1,6 +1,6 @@
 //! A decision holds from its commit, whatever the relay is doing, and a selector never misses events silently.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
@@ -8,10 +8,26 @@ use serde_json::json;
 use testenv::eventually;
 use testenv::link::Link;
 use testenv::link::frame::Protocol;
+use tokio::time::timeout;
 
 use super::operator::park_many;
-use super::retries::{full_queue, setup, write};
-use crate::support::{LIMIT, TestEnv, count_states, expect, observe_for, states};
+use super::retries::{full_queue, setup, stall_after_publishing, write};
+use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
+
+/// Stops the relay outside any transaction, so that it holds no lock that a command needs.
+async fn freeze(env: &TestEnv, relay: &RelayProcess) -> Result<()> {
+    let busy = "select count(*)::text from pg_stat_activity where datname = current_database()
+                and usename = 'postrider_relay' and backend_type = 'client backend' and state <> 'idle'";
+    eventually("the relay to stop between transactions", LIMIT, async || {
+        relay.signal(Signal::SIGSTOP)?;
+        if env.text(busy).await? == "0" {
+            return Ok(Some(()));
+        }
+        relay.signal(Signal::SIGCONT)?;
+        Ok(None)
+    })
+    .await
+}
 
 #[tokio::test]
 async fn a_discard_holds_for_a_stopped_relay_and_includes_unread_followers() -> Result<()> {
@@ -52,7 +68,7 @@ async fn a_command_waits_only_for_events_that_the_relay_may_be_sending() -> Resu
     // This event holds the slot back.
     env.execute("select postrider.emit('order', '3', 'placed', '{}', routing_key => 'nowhere')").await?;
 
-    relay.signal(Signal::SIGSTOP)?;
+    freeze(&env, &relay).await?;
     expect(&env.admin, "quarantine discard --yes --aggregate order/2 --wait 1", 0).await?;
     let (_, stderr) = expect(&env.admin, "quarantine park --aggregate order/1 --wait 1", 1).await?;
     assert!(stderr.contains("an event may still be at the broker"), "{stderr}");
@@ -75,16 +91,16 @@ async fn a_command_waits_only_for_events_that_the_relay_may_be_sending() -> Resu
 #[tokio::test]
 async fn a_confirm_overrides_a_discard_and_delays_no_other_decision() -> Result<()> {
     let mut env = setup("late discard").await?;
-    let link = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
+    let link = Arc::new(Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?);
     env.set("rabbitmq.url", &link.through(&env.scope.amqp_url()));
     let mut relay = env.start_relay().await?;
     write(&env, 2, 1, "nowhere").await?;
     env.wait_states(&[("1", "parked"), ("2", "parked")]).await?;
     env.queue.bind(env.name(), "nowhere").await?;
-    link.stall();
+    let stalled = stall_after_publishing(&link, 1);
     env.retry("--aggregate order/1 --no-wait").await?;
     relay.wait_log("executed: retry", LIMIT).await?;
-    observe_for(Duration::from_millis(1500)).await;
+    timeout(LIMIT, stalled).await??;
 
     let discard = expect(&env.admin, "quarantine discard --yes --aggregate order/1", 1);
     let others = async {

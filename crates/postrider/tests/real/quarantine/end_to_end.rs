@@ -73,6 +73,7 @@ async fn relay_retries_repaired_events_and_skips_discarded_ones() -> Result<()> 
     assert!(printed.ends_with("\n1 delivered\n"), "{printed}");
     env.expect_message(&second).await?;
     // New events of the aggregate are delivered directly again.
+    relay.wait_metric("postrider_quarantine_events", &[], 0.0).await?;
     let fourth = env.write_to_exchange(name).await?;
     env.expect_message(&fourth).await?;
     let (printed, stderr) = expect(&env.operator(), "quarantine list --json", 0).await?;

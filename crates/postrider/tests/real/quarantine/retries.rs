@@ -1,10 +1,15 @@
 //! Retries that fail, are cancelled or are interrupted by shutdown, and the retention of finished rows.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
+use nix::sys::signal::Signal;
 use serde_json::json;
 use testenv::consumer::{Consumer, Queue, QueueKind, Value};
-use testenv::eventually;
 use testenv::relay::Program;
+use testenv::{Direction, Link, Protocol, eventually};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::support::{LIMIT, RelayProcess, TestEnv, count_states, expect, states};
 
@@ -165,6 +170,26 @@ async fn finished_rows_are_deleted_after_the_retention_period() -> Result<()> {
     relay.expect_drain().await
 }
 
+/// Stalls `link` once the relay has published `count` more messages, and before the last of them is confirmed. The
+/// receiver completes at that moment.
+pub(super) fn stall_after_publishing(link: &Arc<Link>, mut count: u32) -> oneshot::Receiver<()> {
+    let (sender, stalled) = oneshot::channel();
+    let (mut sender, weak_link) = (Some(sender), Arc::downgrade(link));
+    // This only watches for `basic.publish`, and never cuts.
+    link.cut_inside_frame(Direction::ToServer, move |frame| {
+        count = count.saturating_sub(u32::from(frame.is_method(60, 40)));
+        if count == 0
+            && let Some(sender) = sender.take()
+            && let Some(link) = weak_link.upgrade()
+        {
+            link.stall();
+            let _ = sender.send(());
+        }
+        false
+    });
+    stalled
+}
+
 #[tokio::test]
 async fn next_relay_continues_an_interrupted_retry() -> Result<()> {
     let env = setup("drained release").await?;
@@ -173,15 +198,25 @@ async fn next_relay_continues_an_interrupted_retry() -> Result<()> {
     env.wait_rows("all rows", |rows| rows.len() == 800).await?;
     relay.expect_drain().await?;
     env.queue.bind(env.name(), "nowhere").await?;
-    // The next relay reads the request. Its rate limit lets the test stop it during the retry.
+    // The next relay reads the request. The stalled link keeps it in the middle of the retry until it is draining.
     expect(&env.admin, "quarantine retry --all --no-wait", 0).await?;
     let consumer = Consumer::start(&env.queue).await?;
-    let slow: Program = env.program.clone().set("limits.events_per_second", "200");
+    let link = Arc::new(Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?);
+    let slow: Program = env
+        .program
+        .clone()
+        .set("rabbitmq.url", link.through(&env.scope.amqp_url()))
+        .set("limits.events_per_second", "200")
+        .set("limits.drain_timeout_ms", "120000");
+    let stalled = stall_after_publishing(&link, 200);
     let mut relay = RelayProcess::start(&slow)?;
-    consumer.wait_distinct(200, LIMIT).await?;
+    timeout(LIMIT, stalled).await.with_context(|| relay.log_text())??;
     // A new event must wait behind the rows that are being retried.
     write(&env, 1, 1, "order.late").await?;
-    relay.expect_drain().await?;
+    relay.signal(Signal::SIGTERM)?;
+    relay.wait_reason("draining", LIMIT).await?;
+    link.resume();
+    relay.expect_exit(0).await?;
     let rows = env.rows().await?;
     let counts = count_states(&rows);
     let delivered = counts["delivered"];

@@ -9,6 +9,7 @@ use testenv::consumer::{Consumer, Delivery};
 use testenv::relay::Program;
 use testenv::writer::Load;
 use testenv::{Postgres, PostgresOptions, Scope, eventually};
+use tokio_postgres::error::SqlState;
 
 use crate::support::{LIMIT, MARKER, RelayProcess, TestEnv, expect};
 
@@ -121,6 +122,17 @@ async fn pruning_under_load_keeps_undelivered_rows() -> Result<()> {
         writer.wait_events(300, LIMIT).await?;
         expect(&env.admin, AT_ONCE, 0).await?;
     }
+    // An open transaction of another test can keep all of those runs from deleting anything.
+    eventually("a row to be pruned", LIMIT, async || {
+        let committed = env.truth().await?;
+        let kept: HashSet<String> = env.outbox().await?.into_iter().collect();
+        if committed.events().any(|event| !kept.contains(&event.id)) {
+            return Ok(Some(()));
+        }
+        expect(&env.admin, AT_ONCE, 0).await?;
+        Ok(None)
+    })
+    .await?;
     // With the relay stopped, new rows must be kept, including those written in savepoints.
     relay.expect_drain().await?;
     writer.wait_events(300, LIMIT).await?;
@@ -231,9 +243,19 @@ async fn partitioned(test: &str) -> Result<TestEnv> {
 }
 
 impl TestEnv {
+    /// Calls a partition function again whenever it gives up its 50 ms wait for a lock, as its callers must.
+    async fn call_with_lock(&self, query: &str) -> Result<String> {
+        eventually(query, LIMIT, async || match self.sql.query_one(query, &[]).await {
+            Ok(row) => Ok(Some(row.get::<_, String>(0))),
+            Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => Ok(None),
+            Err(error) => Err(anyhow::Error::new(error).context(format!("run {query}"))),
+        })
+        .await
+    }
+
     /// Creates future partitions as if the time were `clock`, and returns their names.
     async fn create_partitions(&self, days: u32, clock: &str) -> Result<String> {
-        self.text(&format!(
+        self.call_with_lock(&format!(
             "select coalesce(string_agg(p, ' '), '') from postrider.create_outbox_partitions({days}, '{clock}') p"
         ))
         .await
@@ -241,7 +263,7 @@ impl TestEnv {
 
     /// Drops a partition that is a week old at `clock`, and returns its name and row count.
     async fn drop_partition(&self, clock: &str) -> Result<String> {
-        self.text(&format!(
+        self.call_with_lock(&format!(
             "select coalesce(dropped || ' ' || events, 'none')
              from postrider.drop_outbox_partition('7 days', '{}', '{clock}')",
             self.name()
