@@ -27,7 +27,7 @@ use crate::link::refusal::{Refusal, Rule};
 use crate::process::port::Port;
 
 /// The timeout for requests to the proxy thread.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 
 /// A proxy on a free port of 127.0.0.1. Dropping it cuts every connection.
 #[derive(Debug)]

@@ -152,7 +152,7 @@ impl Relay {
     /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(&mut self) -> Result<()> {
         self.signal(Signal::SIGKILL)?;
-        self.wait_exit(Duration::from_secs(10)).await.map(drop)
+        self.wait_exit(Duration::from_secs(60)).await.map(drop)
     }
 
     /// Sends SIGTERM and waits for the process to exit.

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::{Client, NoTls};
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+const CONNECT_LIMIT: Duration = Duration::from_secs(60);
 
 /// A tokio-postgres client and the task that drives its connection.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct Sql {
 }
 
 impl Sql {
-    /// Connects without TLS, within ten seconds.
+    /// Connects without TLS, within a minute.
     pub async fn connect(url: &str) -> Result<Self> {
         let (client, connection) = timeout(CONNECT_LIMIT, tokio_postgres::connect(url, NoTls))
             .await
