@@ -101,7 +101,7 @@ test('a retry sees what the first attempt saw', async (t) => {
     seen++;
     message.body.fill(0);
     message.headers.table.bytes.fill(0);
-    await fail();
+    if (seen === 1) await fail();
   };
   await processor.process(
     { ...sent, exchange: '', routingKey: 'q', headers: { ...headers, other: 7n } },
@@ -154,9 +154,13 @@ test('at the limit, process waits while runDue makes room', async (t) => {
   await processor.process(of(1, 'first'), fail);
   const second = processor.process(of(1, 'second'), assert.fail);
   await until(() => lines.some((line) => line.includes('postrider.inbox_limit')));
-  assert.equal(await retry(succeed), 1);
+  // The waiting call repeats its store, which locks the aggregate and can succeed before runDue returns.
+  const handled = [];
+  const record = async ({ id }) => handled.push(id);
+  await until(() => retry(record));
   assert.equal(await second, 'deferred');
-  assert.equal(await processor.runDue(succeed), 1);
+  await processor.runDue(record);
+  assert.deepEqual(handled, ['first', 'second']);
 });
 
 test('a slow retry blocks deliveries only if it is suspected of a crash', async (t) => {

@@ -18,6 +18,8 @@ from postrider._scheduler import Job
 
 URL = os.environ["DATABASE_URL"]
 DAY = timedelta(days=1)
+#: Makes the pause after the next failure last minutes, so that a slow run_due cannot take the message twice.
+LONG_PAUSE = "update postrider.inbox_deferred set attempts = attempts + 7 where state = 'retrying'"
 
 
 def message(name, seq=None, aggregate="42"):
@@ -85,9 +87,10 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
         with self.assertLogs("postrider") as logs:
             messages = [message("a", 1), message("b", 2), message("c", 1, "43")]
             results = [await self.process(processor, it) for it in messages]
+            self.sql(f"{LONG_PAUSE} and consumer = %s")
             self.assertEqual(await self.run_due(processor), 1)
         self.assertEqual(results, ["deferred", "deferred", "process"])
-        self.assertEqual(self.stored("last_error, attempts"), [("KeyError: 'currency'", 2), (None, 0)])
+        self.assertEqual(self.stored("last_error, attempts"), [("KeyError: 'currency'", 9), (None, 0)])
         self.assertRegex(logs.output[0], r"(?s)a: .*order/42.*Traceback.*raise error")
         self.errors.clear()
         self.assertEqual(await self.run_due(self.processor(queue="another")), 0)
@@ -123,7 +126,13 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             await until(lambda: "postrider.inbox_limit" in logs.output[-1])
         self.assertEqual(self.stored(), [("a", "retrying", "failed")])
         self.errors.clear()
-        await self.run_due(processor)
+        # The waiting call repeats its store, and run_due skips the aggregate while that has locked it.
+        for _ in range(6000):
+            if await self.run_due(processor):
+                break
+            await asyncio.sleep(0.01)
+        else:
+            self.fail("no retry has run")
         self.assertEqual(await waiting, "deferred")
         await self.run_due(processor)
         self.assertEqual([it.id for it in self.handled], ["a", "b"])
@@ -150,6 +159,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             await self.process(processor, message("€"))
         with psycopg.connect(url) as db:
             db.execute("update postrider.inbox_deferred set due_at = now() where state = 'retrying'")
+            db.execute(LONG_PAUSE)
             db.commit()
             with self.assertLogs("postrider"):
                 self.assertEqual(await self.run_due(processor), 1)

@@ -34,7 +34,12 @@ async fn retries_need_no_broker_and_are_bounded_by_the_handle_limit() -> Result<
     store_typed(&env, "E-1", "slow").await?;
     let running = env.run_deferring(TestHandler::default());
     running.wait_status(Some(NotReady::Broker)).await?;
-    running.wait("a failure and a success", |counts| counts.retries >= 1 && counts.handled == 1).await?;
+    // If the limit expires during a slow commit, the success is found afterwards and counts as a duplicate.
+    running
+        .wait("a failure and a success", |counts| {
+            counts.retries >= 1 && counts.handled + counts.duplicates == 1
+        })
+        .await?;
     env.wait_deferred("").await?;
     assert_eq!(env.number("select count(*) from handled").await?, 1);
     Ok(())
@@ -109,7 +114,12 @@ async fn waiting_at_the_limit_costs_one_delivery_however_long_it_takes() -> Resu
     env.sql
         .batch_execute("insert into postrider.inbox_limit (consumer, messages) values ('worker', 1)")
         .await?;
-    env.publish(vec![sequenced("o", 1, "poison"), sequenced("o", 2, "good")]).await?;
+    // The head is stored in advance. If that took the consumer longer than `hold_limit`, it would use up the
+    // follower's only redelivery.
+    let head = "select postrider.inbox_defer('worker', 'o-1', '', '{}', '1 day', 'poison', queue => $1,
+        aggregate => 'order/o')";
+    env.sql.query_one(head, &[&env.queue.name()]).await?;
+    env.publish(vec![sequenced("o", 2, "good")]).await?;
     let running = env.run_deferring(TestHandler::default());
     assert!(running.wait_status(Some(NotReady::Full)).await?.contains("postrider.inbox_limit"));
     env.publish(vec![message("E-1", "good")]).await?;

@@ -170,7 +170,12 @@ async fn an_idle_poll_skips_finished_attempts_while_a_snapshot_keeps_them() -> R
     .await?;
     let bookmark = text(&sql, "select bookmark from inbox_take('c')").await?;
     assert!(buffers(&sql, "select inbox_take('c')").await? > 100);
-    let idle = buffers(&sql, &format!("select inbox_take('c', bookmark => '{bookmark}')")).await?;
+    // DDL in other databases can reset this session's caches, and the next call then reads the catalogs again.
+    let poll = format!("select inbox_take('c', bookmark => '{bookmark}')");
+    let mut idle = u32::MAX;
+    for _ in 0..8 {
+        idle = idle.min(buffers(&sql, &poll).await?);
+    }
     assert!(idle <= 5, "{idle} buffers");
     Ok(())
 }

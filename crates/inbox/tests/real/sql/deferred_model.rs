@@ -177,7 +177,8 @@ impl From<tokio_postgres::Error> for Interruption {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.code().map(tokio_postgres::error::SqlState::code) {
             None | Some("57P01") => Self::Killed,
-            Some("40001") => Self::Conflict,
+            // The loops also repeat a call that has exceeded its `lock_timeout` because another session was slow.
+            Some("40001" | "55P03") => Self::Conflict,
             // This includes deadlocks, which the functions must not cause.
             Some(_) => Self::Failed(error.into()),
         }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Consumer, QueueKind, Value};
+use testenv::eventually;
 use testenv::oracle::{Fault, Verdict};
 use testenv::writer::Backlog;
 use tokio::time::sleep;
@@ -64,10 +65,13 @@ async fn run_with_backlog(
 }
 
 async fn ensure_refused(scenario: &Scenario) -> Result<()> {
-    let metrics = scenario.relays.last().context("find a relay")?.metrics().await?;
-    let refused = metrics.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
-    ensure!(refused > 0.0, "expected events refused");
-    Ok(())
+    let relay = scenario.relays.last().context("find a relay")?;
+    eventually("events to be refused", LIMIT, async || {
+        let metrics = relay.metrics().await?;
+        let refused = metrics.sum("postrider_events_retried_total", &[("reason", "nacked")])?;
+        Ok((refused > 0.0).then_some(()))
+    })
+    .await
 }
 
 #[tokio::test]

@@ -83,13 +83,14 @@ async fn relay_exits_while_postgres_is_down() -> Result<()> {
 
 #[tokio::test]
 async fn drain_timeout_interrupts_a_large_transaction() -> Result<()> {
+    // At this rate the transaction takes 100 seconds, so it cannot finish before the signal and the drain.
     let options =
-        Options::default().set("limits.events_per_second", "1000").set("limits.drain_timeout_ms", "3000");
+        Options::default().set("limits.events_per_second", "100").set("limits.drain_timeout_ms", "3000");
     run_scenario("drain inside a large transaction", options, async |scenario| {
         scenario.start_relay().await?;
         let large = Backlog { transactions: 1, events: 10_000, ..Backlog::default() };
         scenario.env.write_backlog(&large).await?;
-        scenario.wait_published(500).await?;
+        scenario.wait_published(50).await?;
         scenario.stop_relay(EXIT_LIMIT).await?;
         let log = scenario.relay().log_text();
         ensure!(log.contains("may be delivered again"), "possible duplicates were not logged");

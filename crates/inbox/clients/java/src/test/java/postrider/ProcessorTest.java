@@ -128,7 +128,10 @@ class ProcessorTest {
         while (!"full".equals(processor.attempts.health.status().reason())) {
             Thread.sleep(10);
         }
-        runDue(succeed);
+        // The waiting call repeats its store, and runDue skips the aggregate while that has locked it.
+        while (runDue(succeed) == 0) {
+            Thread.sleep(10);
+        }
         assertEquals(Verdict.DEFERRED, waiting.get());
         runDue(succeed);
         assertEquals(List.of("1", "2"), handled);
