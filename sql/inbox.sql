@@ -128,7 +128,9 @@ if not exists (select from pg_roles where rolname = 'postrider_consumer') then
     begin
         create role postrider_consumer nologin;
     exception
-        when duplicate_object or unique_violation then null;  -- another session has just created it
+        when duplicate_object or unique_violation then
+            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            perform pg_relation_size('pg_auth_members');
     end
     $$;
 end if;

@@ -46,7 +46,9 @@ if not exists (select from pg_roles where rolname = 'postrider_relay') then
             create role postrider_relay login replication;
         end if;
     exception
-        when duplicate_object or unique_violation then null;  -- another session has just created it
+        when duplicate_object or unique_violation then
+            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            perform pg_relation_size('pg_auth_members');
     end
     $$;
 end if;
@@ -57,7 +59,9 @@ if not exists (select from pg_roles where rolname = 'postrider_writer') then
     begin
         create role postrider_writer nologin;
     exception
-        when duplicate_object or unique_violation then null;  -- another session has just created it
+        when duplicate_object or unique_violation then
+            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            perform pg_relation_size('pg_auth_members');
     end
     $$;
 end if;
@@ -68,7 +72,9 @@ if not exists (select from pg_roles where rolname = 'postrider_operator') then
     begin
         create role postrider_operator nologin;
     exception
-        when duplicate_object or unique_violation then null;  -- another session has just created it
+        when duplicate_object or unique_violation then
+            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            perform pg_relation_size('pg_auth_members');
     end
     $$;
 end if;

@@ -72,6 +72,28 @@ async fn the_files_repair_each_kind_of_object_and_leave_no_setting() -> Result<(
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn another_database_may_create_a_role_at_the_same_time() -> Result<()> {
+    let env = TestEnv::empty("files_roles").await?;
+    let other = Sql::connect(&socket_url(shared().await?, "postgres", "postgres")).await?;
+    let installer = connect(&env).await?;
+    for (number, role) in ["postrider_writer", "postrider_operator", "postrider_consumer"].iter().enumerate()
+    {
+        let unique = format!("{}_{number}", env.target.slot());
+        let files = all_files().replace(role, &unique);
+        other.batch_execute(&format!("begin; create role {unique}")).await?;
+        let commit = async {
+            let waiting =
+                "select from pg_locks where not granted and pg_backend_pid() = any (pg_blocking_pids(pid))";
+            eventually("the files to wait", LIMIT, async || Ok(other.query(waiting, &[]).await?.pop()))
+                .await?;
+            other.batch_execute("commit").await.context("commit the role")
+        };
+        tokio::try_join!(async { installer.batch_execute(&files).await.context("apply the files") }, commit)?;
+    }
+    Ok(())
+}
+
 #[test]
 fn a_step_that_adds_columns_tests_for_all_of_them() {
     for step in SCHEMA_SQL.split("\nif ").filter(|step| step.contains("step := 'columns of ")) {
