@@ -37,6 +37,7 @@ async fn a_timer_is_kept_found_and_replayed_by_its_due_time() -> Result<()> {
     let ids = [env.text(&timer(3, "3 days", "2 s")).await?, env.text(&timer(30, "30 days", "2 s")).await?];
     env.wait_messages(&ids).await?;
     env.wait_acknowledged().await?;
+    env.execute("update postrider.quarantine set committed_at = now() - interval '30 days'").await?;
     assert_eq!(json(&env.admin, "prune --older-than 7d --yes").await?[0]["rows"], 0);
 
     let found = async |period: &str| {
@@ -123,7 +124,7 @@ async fn doctor_warns_about_pending_messages_until_they_are_rebuilt() -> Result<
     relay.expect_drain().await?;
     env.set("rabbitmq.exchange", "amq.topic");
     let findings = command(&env.program, "doctor --json").await?.stdout;
-    assert!(findings.contains("outdated_messages"), "{findings}");
+    assert!(findings.contains("PR-135"), "{findings}");
     expect(&env.admin, "scheduled remap --all", 0).await?;
     assert_eq!(
         env.text("select exchange from postrider.quarantine where state = 'scheduled'").await?,
