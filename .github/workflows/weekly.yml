@@ -23,6 +23,7 @@ jobs:
           - failover
           - failover --synchronous
           - alerts
+          - test --weekly
           - test --servers postgres=14
           - test --servers postgres=15
           - test --servers postgres=16

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: builds the tests once, runs one or both tiers, and prints `N passed, N failed`.
+//! `cargo xtask test`: builds the tests once, runs the selected tiers, and prints `N passed, N failed`.
 
 mod binaries;
 mod checks;
@@ -6,6 +6,7 @@ mod libtest;
 mod plan;
 mod polling;
 mod report;
+mod weekly;
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -35,9 +36,14 @@ pub(crate) struct Arguments {
     /// Run the second tier instead: lints, docs, other languages, the browser, clusters, versions and upgrades
     #[arg(long)]
     extended: bool,
-    /// Run both tiers
+    /// Run the long variants instead, which CI leaves to the weekly workflow
+    #[arg(long)]
+    weekly: bool,
+    /// Run both tiers and the long variants
     #[arg(long)]
     all: bool,
+    #[arg(skip)]
+    without_weekly: bool,
     /// With `polling`, run only the tests that both sources share, and run them with polling
     #[arg(long, default_value_t)]
     source: Source,
@@ -48,13 +54,13 @@ pub(crate) struct Arguments {
     #[arg(long)]
     yes: bool,
     /// Run `cargo test` with these arguments, ignoring tiers
-    #[arg(last = true, conflicts_with_all = ["filters", "extended", "all", "list", "source"])]
+    #[arg(last = true, conflicts_with_all = ["filters", "extended", "weekly", "all", "list", "source"])]
     cargo: Vec<OsString>,
 }
 
 impl Arguments {
     pub(crate) fn ci() -> Self {
-        Self { all: true, yes: true, ..Self::default() }
+        Self { all: true, without_weekly: true, yes: true, ..Self::default() }
     }
 
     pub(crate) fn cargo_test(yes: bool, arguments: &[&str]) -> Self {
@@ -65,8 +71,9 @@ impl Arguments {
 pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     let report = Report::new();
     let selection = Selection {
-        first_tier: arguments.all || !arguments.extended,
+        first_tier: arguments.all || !(arguments.extended || arguments.weekly),
         second_tier: arguments.all || arguments.extended,
+        weekly: (arguments.all || arguments.weekly) && !arguments.without_weekly,
         repeat_versioned: Versions::selected()? == Versions::default(),
         source: arguments.source,
         filters: arguments.filters,
@@ -75,7 +82,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
     });
     let checks: Vec<_> = checks.collect();
-    let targets = if selection.second_tier { Targets::All } else { Targets::FirstTier };
+    let targets = if selection.needs_all_tools() { Targets::All } else { Targets::FirstTier };
     if arguments.list {
         for job in plan::jobs(&binaries::build(root, targets)?, &selection) {
             job.tests.iter().for_each(|test| println!("{}", job.label(test)));
@@ -86,7 +93,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let servers = if selection.second_tier || !arguments.cargo.is_empty() {
+    let servers = if selection.needs_all_tools() || !arguments.cargo.is_empty() {
         install::servers_and_languages(arguments.yes)?
     } else {
         install::servers(arguments.yes)?
@@ -100,7 +107,7 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
         libtest::run_cargo_test(cargo, &report)?;
         return Ok(report.finish());
     }
-    if selection.second_tier && selection.filters.is_empty() {
+    if selection.needs_all_tools() && selection.filters.is_empty() {
         // Install these now, so that a missing micromamba is reported once and before the build.
         let current: Versions = "current".parse()?;
         current.postgres_bin()?;
@@ -111,10 +118,15 @@ pub(crate) async fn run(root: &Path, arguments: Arguments) -> Result<ExitCode> {
     if let Err(error) = polling::check_lists(&binaries) {
         report.fail("polling test lists", &error.to_string());
     }
+    if targets == Targets::All
+        && let Err(error) = weekly::check_list(&plan::all_labels(&binaries))
+    {
+        report.fail("weekly test list", &error.to_string());
+    }
     let jobs = plan::jobs(&binaries, &selection);
     ensure!(
         !jobs.is_empty() || !checks.is_empty(),
-        "find a test that matches {:?}: use --all to include both tiers, or --list to see the names",
+        "find a test that matches {:?}: use --all to include all tests, or --list to see the names",
         selection.filters
     );
     let (exclusive, concurrent): (Vec<_>, Vec<_>) =
@@ -132,6 +144,7 @@ pub(crate) fn check(root: &Path) -> Result<ExitCode> {
     let selection = Selection {
         first_tier: true,
         second_tier: false,
+        weekly: false,
         repeat_versioned: false,
         source: Source::Wal,
         filters: Vec::new(),

@@ -6,7 +6,7 @@
 //! | `versioned` | Runs again in the second tier, on the current server versions |
 //! | `faults` | Breaks private servers, so it runs in a separate process |
 //!
-//! [`super::polling`] lists the tests that also run with the polling source.
+//! [`super::polling`] lists the tests that also run with the polling source, and [`super::weekly`] those that CI leaves out.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,12 +14,17 @@ use std::collections::BTreeMap;
 use testenv::Source;
 
 use super::binaries::{SECOND_TIER, TestBinary};
-use super::polling;
+use super::{polling, weekly};
+
+/// A longer job of the first tier is split, because it would otherwise run alone at the end. Each part starts its own servers.
+const MOST_TESTS: usize = 140;
 
 /// The tests that the command line asks for.
+#[expect(clippy::struct_excessive_bools, reason = "each field is an independent choice")]
 pub(super) struct Selection {
     pub(super) first_tier: bool,
     pub(super) second_tier: bool,
+    pub(super) weekly: bool,
     /// False when the user chose the server versions, which then apply to the whole run.
     pub(super) repeat_versioned: bool,
     pub(super) source: Source,
@@ -27,6 +32,11 @@ pub(super) struct Selection {
 }
 
 impl Selection {
+    /// Whether any selected test may need more than Rust and the system's servers.
+    pub(super) fn needs_all_tools(&self) -> bool {
+        self.second_tier || self.weekly
+    }
+
     pub(super) fn matches(&self, name: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter))
     }
@@ -83,31 +93,52 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection) -> Vec
             let extended = is_in("extended") || SECOND_TIER.contains(&binary.target.as_str());
             let faults = is_in("faults");
             let wal = selection.source == Source::Wal;
-            let in_tier = if extended { selection.second_tier } else { selection.first_tier };
-            let polled = if wal {
-                selection.second_tier && polling::is_in_second_tier(binary, test)
-            } else {
-                in_tier && polling::is_shared(binary, test)
-            };
-            for (group, selected) in [
-                (Group::FirstTier, wal && in_tier && !extended),
-                (Group::SecondTier, wal && in_tier && extended),
-                (
-                    Group::CurrentServers,
-                    wal && selection.second_tier && selection.repeat_versioned && is_in("versioned"),
-                ),
-                (Group::Polling, polled),
+            let own = if extended { Group::SecondTier } else { Group::FirstTier };
+            let polled =
+                if wal { polling::is_in_second_tier(binary, test) } else { polling::is_shared(binary, test) };
+            for (group, applies, is_second) in [
+                (own, wal, extended),
+                (Group::CurrentServers, wal && selection.repeat_versioned && is_in("versioned"), true),
+                (Group::Polling, polled, wal || extended),
             ] {
                 let job = Job { binary, group, faults, tests: Vec::new() };
-                if selected && selection.matches(&job.label(test)) {
+                let label = job.label(test);
+                let in_tier = match (is_second, weekly::contains(&label)) {
+                    (false, _) => selection.first_tier,
+                    (true, false) => selection.second_tier,
+                    (true, true) => selection.weekly,
+                };
+                if applies && in_tier && selection.matches(&label) {
                     jobs.entry((index, group, faults)).or_insert(job).tests.push(test);
                 }
             }
         }
     }
-    let mut jobs: Vec<_> = jobs.into_values().collect();
+    let mut jobs: Vec<_> = jobs.into_values().flat_map(split).collect();
     jobs.sort_by_key(|job| Reverse(job.cost()));
     jobs
+}
+
+fn split(job: Job<'_>) -> Vec<Job<'_>> {
+    if job.group != Group::FirstTier {
+        return vec![job];
+    }
+    let size = job.tests.len().div_ceil(job.tests.len().div_ceil(MOST_TESTS));
+    job.tests.chunks(size).map(|tests| Job { tests: tests.to_vec(), ..job }).collect()
+}
+
+/// The labels of all tests and their repetitions.
+pub(super) fn all_labels(binaries: &[TestBinary]) -> Vec<String> {
+    let everything = Selection {
+        first_tier: true,
+        second_tier: true,
+        weekly: true,
+        repeat_versioned: true,
+        source: Source::Wal,
+        filters: Vec::new(),
+    };
+    let jobs = jobs(binaries, &everything);
+    jobs.iter().flat_map(|job| job.tests.iter().map(|test| job.label(test))).collect()
 }
 
 #[cfg(test)]
@@ -128,8 +159,14 @@ mod tests {
             binary("clients", &["f"]),
         ];
         let filters = filters.iter().map(ToString::to_string).collect();
-        let selection =
-            Selection { first_tier, second_tier, repeat_versioned: true, source: Source::Wal, filters };
+        let selection = Selection {
+            first_tier,
+            second_tier,
+            weekly: false,
+            repeat_versioned: true,
+            source: Source::Wal,
+            filters,
+        };
         let labels =
             |job: &Job<'_>| job.tests.iter().map(|test| job.label(test)).collect::<Vec<_>>().join(", ");
         jobs(&binaries, &selection).iter().map(labels).collect()
@@ -163,6 +200,7 @@ mod tests {
             let selection = Selection {
                 first_tier,
                 second_tier: true,
+                weekly: false,
                 repeat_versioned: true,
                 source,
                 filters: Vec::new(),
@@ -172,6 +210,35 @@ mod tests {
             assert_eq!(planned, [(Group::Polling, tests[..count].to_vec())]);
         }
         assert!(polling::check_lists(&binaries).is_err());
+    }
+
+    #[test]
+    fn a_long_variant_runs_only_weekly_and_its_short_form_stays() {
+        let binaries = [TestBinary {
+            package: "postrider".to_owned(),
+            target: "faults".to_owned(),
+            tests: vec!["versioned::a".to_owned()],
+            ..TestBinary::default()
+        }];
+        for (weekly, group) in [(false, Group::FirstTier), (true, Group::CurrentServers)] {
+            let selection = Selection {
+                first_tier: !weekly,
+                second_tier: !weekly,
+                weekly,
+                repeat_versioned: true,
+                source: Source::Wal,
+                filters: Vec::new(),
+            };
+            assert_eq!(jobs(&binaries, &selection).iter().map(|job| job.group).collect::<Vec<_>>(), [group]);
+        }
+        assert!(weekly::check_list(&all_labels(&binaries)).is_err());
+    }
+
+    #[test]
+    fn a_long_job_is_split_into_equal_parts() {
+        let (binary, tests) = (TestBinary::default(), vec!["a"; MOST_TESTS + 2]);
+        let parts = split(Job { binary: &binary, group: Group::FirstTier, faults: false, tests });
+        assert_eq!(parts.iter().map(|job| job.tests.len()).collect::<Vec<_>>(), [MOST_TESTS / 2 + 1; 2]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! deterministic simulation of PostgreSQL and RabbitMQ with random faults.
 //!
 //! `SIMULATION_SEED=n cargo test guarantees_hold` replays one seed of the simulation. `SIMULATION_SEEDS=n` sets the
-//! number of seeds in the second tier.
+//! number of seeds in the weekly test.
 
 mod behaviour;
 mod broker;

@@ -12,11 +12,13 @@ mod extended {
         Runner::start(env!("CARGO_BIN_EXE_postrider"), &Scope::shared("model").await?.amqp_url()).await
     }
 
-    #[tokio::test]
-    async fn generated_sequences_match_the_model() -> Result<()> {
+    /// The words in the file names of the sequences that CI runs. The weekly workflow runs the others.
+    const IN_CI: [&str; 2] = ["timer", "erase"];
+
+    async fn run_generated(count: usize) -> Result<()> {
         let (mut runner, mut generator) = (runner().await?, Generator::new(1, &[]));
         let mut pairs = Pairs::default();
-        for _ in 0..3 {
+        for _ in 0..count {
             let sequence = generator.sequence()?;
             if let Some(failure) = runner.run(&sequence).await? {
                 bail!("{failure}\n\nTo shrink it, pass it in a file to `cargo xtask model --sequence`.");
@@ -27,20 +29,41 @@ mod extended {
         Ok(())
     }
 
-    #[tokio::test]
-    async fn recorded_sequences_match_the_model() -> Result<()> {
+    async fn run_recorded(in_ci: bool) -> Result<()> {
         let mut runner = runner().await?;
-        let mut paths =
-            std::fs::read_dir(SEQUENCES)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-        paths.sort();
-        ensure!(!paths.is_empty(), "find a sequence in {SEQUENCES}");
-        for path in paths {
-            let name = path.display();
-            let sequence = std::fs::read_to_string(&path)?.parse().with_context(|| format!("read {name}"))?;
+        let mut names = std::fs::read_dir(SEQUENCES)?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect::<Result<Vec<_>>>()?;
+        names.retain(|name| IN_CI.iter().any(|word| name.contains(word)) == in_ci);
+        names.sort();
+        ensure!(!names.is_empty(), "find a sequence in {SEQUENCES}");
+        for name in names {
+            let text = std::fs::read_to_string(format!("{SEQUENCES}/{name}"))?;
+            let sequence = text.parse().with_context(|| format!("read {name}"))?;
             if let Some(failure) = runner.run(&sequence).await.with_context(|| format!("run {name}"))? {
                 bail!("{name}:\n{failure}");
             }
         }
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_generated_sequence_matches_the_model() -> Result<()> {
+        run_generated(1).await
+    }
+
+    #[tokio::test]
+    async fn more_generated_sequences_match_the_model() -> Result<()> {
+        run_generated(3).await
+    }
+
+    #[tokio::test]
+    async fn recorded_sequences_match_the_model() -> Result<()> {
+        run_recorded(true).await
+    }
+
+    #[tokio::test]
+    async fn more_recorded_sequences_match_the_model() -> Result<()> {
+        run_recorded(false).await
     }
 }
