@@ -34,10 +34,12 @@ async fn a_timer_is_kept_found_and_replayed_by_its_due_time() -> Result<()> {
     let env = TestEnv::new("fired timers").await?;
     let mut relay = env.start_relay().await?;
     env.execute(&timer(0, "30 days", "1 year")).await?;
+    // A stored event is also found by its real commit time, so the period begins after that commit.
+    env.wait_acknowledged().await?;
+    let since = format!("--since {}", env.text("select to_json(clock_timestamp()) #>> '{}'").await?);
     let ids = [env.text(&timer(3, "3 days", "2 s")).await?, env.text(&timer(30, "30 days", "2 s")).await?];
     env.wait_messages(&ids).await?;
     env.wait_acknowledged().await?;
-    env.execute("update postrider.quarantine set committed_at = now() - interval '30 days'").await?;
     assert_eq!(json(&env.admin, "prune --older-than 7d --yes").await?[0]["rows"], 0);
 
     let found = async |period: &str| {
@@ -45,9 +47,9 @@ async fn a_timer_is_kept_found_and_replayed_by_its_due_time() -> Result<()> {
         let ids = events.as_array().into_iter().flatten().filter_map(|event| event["aggregate_id"].as_str());
         anyhow::Ok(ids.collect::<Vec<_>>().join(" "))
     };
-    assert_eq!(found("--since 1h").await?, "3 30");
+    assert_eq!(found(&since).await?, "3 30");
     assert_eq!(found("--until 1h").await?, "");
-    assert_eq!(found("--since 1h --until 2999-01-01").await?, "0 3 30");
+    assert_eq!(found(&format!("{since} --until 2999-01-01")).await?, "0 3 30");
     assert_eq!(found("--since tomorrow").await?, "0");
     let (printed, _) = expect(&env.admin, "replay --since 1h", 0).await?;
     assert!(printed.contains("all events were delivered"), "{printed}");
