@@ -100,7 +100,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         admin.init_roles(&target, on_progress).await?;
     }
     warn_about_backups(&admin).await?;
-    handle_existing_rows(config, init, &admin, target).await
+    Box::pin(handle_existing_rows(config, init, &admin, target)).await
 }
 
 /// Refuses to create tables that would stop a subscriber. If the database seems to have none, this only warns.

@@ -104,7 +104,7 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
         }
         Ok(())
     };
-    database.cost(task).await
+    database.cost(Box::pin(task)).await
 }
 
 async fn measure_all(database: &OldDatabase) -> Result<Vec<Cost>> {
