@@ -14,6 +14,9 @@ const WEEKLY: &[&str] = &[
     "postrider/faults relay::spilling::a_request* [polling]",
     "postrider/faults relay::spilling::reading_pauses* [polling]",
     "postrider/faults postgres::outages::survives_a_cut* [polling]",
+    // Slow repetitions on the current servers. CI repeats the other version-dependent tests.
+    "postrider/real cli::getting_started::* [current servers]",
+    "postrider/real doctor::* [current servers]",
     "postrider/real gaps::versioned::extended::random_maintenance* [current servers]",
     // CI runs the same scenarios without the pooler, and one loop of each other scenario through it.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
@@ -30,11 +33,13 @@ const WEEKLY: &[&str] = &[
     // CI runs the examples of the test helpers, and applies the SQL files inside a plain transaction.
     "inbox/clients testing::helpers_work_inside",
     "inbox/clients testing::sql_files_run_inside",
-    // Larger volumes. CI measures the memory for large rows, and stops a relay under a steady load.
+    // Larger volumes. CI measures the memory for large rows, stops a relay under a steady load, and lists few events.
+    "postrider/real quarantine::list_and_show::extended::large_list",
     "postrider/faults relay::memory::extended::broker_outage",
     "postrider/faults relay::memory::extended::large_transaction",
     "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",
-    // Longer series of crashes. CI runs the other crash loop, and kills a relay while it sends stored events.
+    // Longer series of crashes. CI runs three kills and the other crash loop, and kills a relay while it sends stored events.
+    "postrider/faults relay::sigkill::extended::",
     "postrider/faults relay::crash_loop::extended::slot_advances",
     "postrider/faults quarantine::crash_during_retry::",
     // Further limits, each with a broker of its own. CI runs the smallest frame size and the smallest number of channels.

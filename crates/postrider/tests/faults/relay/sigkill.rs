@@ -6,10 +6,20 @@ use testenv::writer::{self, Load};
 
 use crate::support::{LIMIT, Options, run_scenario};
 
-const KILLS: usize = 10;
-
 #[tokio::test]
-async fn ten_sigkills_under_load() -> Result<()> {
+async fn three_sigkills_under_load() -> Result<()> {
+    kill_under_load(3, 2_500).await
+}
+
+mod extended {
+    #[tokio::test]
+    async fn ten_sigkills_under_load() -> anyhow::Result<()> {
+        super::kill_under_load(10, 6_000).await
+    }
+}
+
+/// Kills the relay repeatedly while it works through a backlog that lasts through all kills.
+async fn kill_under_load(kills: usize, backlog: u64) -> Result<()> {
     // With few, randomly chosen aggregates, queue lengths differ and newer events overtake older ones.
     let load = Load { orders: 40, ..Load::default() };
     let gentle = Load { transactions_per_second: Some(200.0), seed: 2, ..load.clone() };
@@ -17,13 +27,12 @@ async fn ten_sigkills_under_load() -> Result<()> {
         .set("limits.in_flight_events", "2000")
         // The slot has to advance during each short run.
         .set("postgres.report_every_ms", "100");
-    run_scenario("ten kills", options, async |scenario| {
+    run_scenario("kills", options, async |scenario| {
         scenario.watch_commits().await?;
-        // Start with a backlog that lasts through all kills.
-        writer::write(&scenario.env.scope.admin_url(), &load, 6_000).await?;
+        writer::write(&scenario.env.scope.admin_url(), &load, backlog).await?;
         let consumer = Consumer::start(&scenario.env.queue).await?;
         scenario.start_writer();
-        for number in 0..KILLS {
+        for number in 0..kills {
             scenario.start_relay().await?;
             // Vary the amount of progress between kills.
             consumer.wait_distinct(consumer.distinct() + 200 + 50 * number, LIMIT).await?;
