@@ -129,7 +129,8 @@ if not exists (select from pg_roles where rolname = 'postrider_consumer') then
         create role postrider_consumer nologin;
     exception
         when duplicate_object or unique_violation then
-            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            -- Another session has just created the role, but this session's catalog cache may still record it as missing.
+            -- PostgreSQL refreshes the cache when it acquires a new lock, which the following call does.
             perform pg_relation_size('pg_auth_members');
     end
     $$;

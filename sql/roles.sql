@@ -47,7 +47,8 @@ if not exists (select from pg_roles where rolname = 'postrider_relay') then
         end if;
     exception
         when duplicate_object or unique_violation then
-            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            -- Another session has just created the role, but this session's catalog cache may still record it as missing.
+            -- PostgreSQL refreshes the cache when it acquires a new lock, which the following call does.
             perform pg_relation_size('pg_auth_members');
     end
     $$;
@@ -60,7 +61,8 @@ if not exists (select from pg_roles where rolname = 'postrider_writer') then
         create role postrider_writer nologin;
     exception
         when duplicate_object or unique_violation then
-            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            -- Another session has just created the role, but this session's catalog cache may still record it as missing.
+            -- PostgreSQL refreshes the cache when it acquires a new lock, which the following call does.
             perform pg_relation_size('pg_auth_members');
     end
     $$;
@@ -73,7 +75,8 @@ if not exists (select from pg_roles where rolname = 'postrider_operator') then
         create role postrider_operator nologin;
     exception
         when duplicate_object or unique_violation then
-            -- Another session has just created it. Taking any new lock clears the cache entry that says it is missing.
+            -- Another session has just created the role, but this session's catalog cache may still record it as missing.
+            -- PostgreSQL refreshes the cache when it acquires a new lock, which the following call does.
             perform pg_relation_size('pg_auth_members');
     end
     $$;

@@ -42,6 +42,7 @@ pub(crate) struct Arguments {
     /// Run both tiers and the long variants
     #[arg(long)]
     all: bool,
+    /// Excludes the long variants from `all`. Only `cargo xtask ci` sets this field.
     #[arg(skip)]
     without_weekly: bool,
     /// With `polling`, run only the tests that both sources share, and run them with polling

@@ -6,7 +6,8 @@
 //! | `versioned` | Runs again in the second tier, on the current server versions |
 //! | `faults` | Breaks private servers, so it runs in a separate process |
 //!
-//! [`super::polling`] lists the tests that also run with the polling source, and [`super::weekly`] those that CI leaves out.
+//! [`super::polling`] lists the tests that also run with the polling source, and [`super::weekly`] lists the tests
+//! that do not run in CI.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use testenv::Source;
 use super::binaries::{SECOND_TIER, TestBinary};
 use super::{polling, weekly};
 
-/// A longer job of the first tier is split, because it would otherwise run alone at the end. Each part starts its own servers.
+/// The maximum number of tests in a job of the first tier. A larger job would still be running after the other workers
+/// have finished.
 const MOST_TESTS: usize = 140;
 
 /// The tests that the command line asks for.
@@ -32,7 +34,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Whether any selected test may need more than Rust and the system's servers.
+    /// Returns true if the selection needs the second tier's tools, such as other languages and other server versions.
     pub(super) fn needs_all_tools(&self) -> bool {
         self.second_tier || self.weekly
     }
@@ -119,6 +121,7 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection) -> Vec
     jobs
 }
 
+/// Divides a large job of the first tier into equal parts. Each part runs in its own process and starts its own servers.
 fn split(job: Job<'_>) -> Vec<Job<'_>> {
     if job.group != Group::FirstTier {
         return vec![job];
@@ -127,7 +130,7 @@ fn split(job: Job<'_>) -> Vec<Job<'_>> {
     job.tests.chunks(size).map(|tests| Job { tests: tests.to_vec(), ..job }).collect()
 }
 
-/// The labels of all tests and their repetitions.
+/// Returns the label of every test, including the labels of its runs with polling and on the current server versions.
 pub(super) fn all_labels(binaries: &[TestBinary]) -> Vec<String> {
     let everything = Selection {
         first_tier: true,

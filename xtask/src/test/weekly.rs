@@ -1,27 +1,33 @@
 //! Lists the long variants that only `cargo xtask test --weekly` runs, so that CI stays within its time limit.
 //!
-//! Each entry is a prefix of a test's label, optionally followed by `*` and a suffix. Each comment names the short form that
-//! stays in CI.
+//! A test's label is the name that `--list` prints. An entry matches the labels that begin with it. If the entry contains `*`,
+//! the text after that character must match the end of the label.
+//!
+//! The comment above each group says what the group tests, and which related tests still run in CI.
 
 use anyhow::{Result, ensure};
 
 const WEEKLY: &[&str] = &[
-    // More seeds and sequences. CI runs the first seeds, one generated sequence and the sequences about timers and erasure.
+    // These tests run the simulation with more seeds, and the model with more sequences. CI runs a few hundred seeds, one
+    // generated sequence, and the recorded sequences whose file names contain "timer" or "erase".
     "relay/simulation extended::many_seeds",
     "postrider/real model::extended::more_",
-    // Repetitions of fault tests. CI runs each on the default servers with the WAL source, and the others also with polling.
+    // These entries repeat fault tests on the current server versions or with polling. CI runs the same tests on the default
+    // servers with the WAL source, and repeats other fault tests with polling.
     "postrider/faults * [current servers]",
     "postrider/faults relay::spilling::a_request* [polling]",
     "postrider/faults relay::spilling::reading_pauses* [polling]",
     "postrider/faults postgres::outages::survives_a_cut* [polling]",
-    // Slow repetitions on the current servers. CI repeats the other version-dependent tests.
+    // These tests are slow to repeat on the current server versions. CI runs them on the default servers.
     "postrider/real cli::getting_started::* [current servers]",
     "postrider/real doctor::* [current servers]",
     "postrider/real gaps::versioned::extended::random_maintenance* [current servers]",
-    // CI runs the same scenarios without the pooler, and one loop of each other scenario through it.
+    // These tests repeat two scenarios through a connection pooler. CI runs both with direct connections, and uses the pooler
+    // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
     "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
-    // One scenario with further third-party packages. CI runs one ORM for each language, and two frameworks.
+    // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
+    // with two frameworks.
     "inbox/clients conformance::orms::database_sql",
     "inbox/clients conformance::orms::django",
     "inbox/clients conformance::orms::jpa",
@@ -30,28 +36,33 @@ const WEEKLY: &[&str] = &[
     "inbox/clients frameworks::celery",
     "inbox/clients frameworks::nestjs",
     "inbox/clients frameworks::spring_amqp",
-    // CI runs the examples of the test helpers, and applies the SQL files inside a plain transaction.
+    // These tests combine the test helpers and the SQL files with ORMs and migration tools. CI runs the helpers' documented
+    // examples, and applies the SQL files in an ordinary transaction.
     "inbox/clients testing::helpers_work_inside",
     "inbox/clients testing::sql_files_run_inside",
-    // Larger volumes. CI measures the memory for large rows, stops a relay under a steady load, and lists few events.
+    // These tests use many events. CI lists a small quarantine, measures the relay's memory with a few large rows, and stops a
+    // relay under a steady load.
     "postrider/real quarantine::list_and_show::extended::large_list",
     "postrider/faults relay::memory::extended::broker_outage",
     "postrider/faults relay::memory::extended::large_transaction",
     "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",
-    // Longer series of crashes. CI runs three kills and the other crash loop, and kills a relay while it sends stored events.
+    // These tests crash the relay or the broker many times. CI kills a relay three times under load, runs one crash loop, and
+    // kills a relay while it sends spilled events.
     "postrider/faults relay::sigkill::extended::",
     "postrider/faults relay::crash_loop::extended::slot_advances",
     "postrider/faults quarantine::crash_during_retry::",
-    // Further limits, each with a broker of its own. CI runs the smallest frame size and the smallest number of channels.
+    // Each of these tests starts its own broker with a lower frame or channel limit. CI tests only the lowest value of each.
     "postrider/faults rabbitmq::negotiated_limits::extended::as_many_channels",
     "postrider/faults rabbitmq::negotiated_limits::extended::frame_max",
     "postrider/faults rabbitmq::negotiated_limits::extended::relay_uses_fewer",
-    // CI runs the same shutdown behind a proxy.
+    // This test shuts PostgreSQL down while the relay's buffer is full. CI tests the same case with a proxy between them.
     "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",
-    // Clusters of brokers. CI stalls a route on a single node, and stops one node of two.
+    // These tests run the relay against a RabbitMQ cluster that loses nodes. CI stalls a route on a single node, and does not
+    // run the relay against a cluster.
     "postrider/faults rabbitmq::quorum_loss::",
     "postrider/real failover::fleet::",
-    // CI compares single certificates and every parameter with psql.
+    // These tests check that Postrider and psql accept the same certificate chains and revocation lists. CI makes that
+    // comparison only for single certificates and for the connection parameters.
     "postrider/real connections::libpq::extended::certificate_chains",
     "postrider/real connections::libpq::extended::revocation_lists",
 ];
@@ -60,7 +71,7 @@ pub(super) fn contains(label: &str) -> bool {
     WEEKLY.iter().any(|entry| matches(entry, label))
 }
 
-/// Fails if an entry matches none of the labels, so that the list stays accurate when a test is renamed.
+/// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.
 pub(super) fn check_list(labels: &[String]) -> Result<()> {
     for entry in WEEKLY {
         let found = labels.iter().any(|label| matches(entry, label));
