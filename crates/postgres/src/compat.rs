@@ -2,6 +2,7 @@
 
 #![expect(missing_docs, reason = "each deprecation note names the documented item")]
 
+mod admin;
 mod recovery;
 
 use std::time::Duration;
@@ -14,6 +15,7 @@ use crate::{
     Replay, ReplayPlan, RequestProgress, ResultCount, SlotOptions, SlotStream, SubmittedRequest, Totals,
     UnsendableLock,
 };
+use crate::{operator, preflight, prune, setup, source};
 
 #[deprecated(note = "renamed to `RelayTarget`")]
 pub type Subject = RelayTarget;
@@ -88,15 +90,15 @@ impl Admin {
         target: &RelayTarget,
         backfill: &Backfill,
     ) -> Result<BackfillProgress, Error> {
-        self.count_backfill(target, backfill).await
+        source::count_backfill(self, target, backfill).await
     }
     #[deprecated(note = "renamed to `backfill_gap`")]
     pub async fn list_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        self.backfill_gap(target, backfill).await
+        source::backfill_gap(self, target, backfill).await
     }
     #[deprecated(note = "renamed to `finish_backfill`")]
     pub async fn end_existing(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
-        self.finish_backfill(target).await
+        source::finish_backfill(self, target).await
     }
     #[deprecated(note = "renamed to `init_with_backfill`")]
     pub async fn init_behind(
@@ -106,31 +108,31 @@ impl Admin {
         backfill: Option<&Backfill>,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        self.init_with_backfill(target, options, backfill, on_progress).await
+        setup::init_with_backfill(self, target, options, backfill, on_progress).await
     }
     #[deprecated(note = "renamed to `delivered_xid`")]
     pub async fn outbox_settled(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        self.delivered_xid(target).await
+        prune::delivered_xid(self, target).await
     }
     #[deprecated(note = "renamed to `parked_totals`")]
     pub async fn parked_tally(&self, slot: &str, filter: &Filter) -> Result<Totals, Error> {
-        self.parked_totals(slot, filter).await
+        operator::parked_totals(self, slot, filter).await
     }
     #[deprecated(note = "renamed to `check_relay_reads_requests`")]
     pub async fn is_heard(&self, target: &RelayTarget) -> Result<(), Error> {
-        self.check_relay_reads_requests(target).await
+        operator::check_relay_reads_requests(self, target).await
     }
     #[deprecated(note = "renamed to `lock_slot`")]
     pub async fn wait_before(&self, slot: &str, past: Option<Lsn>, is_settled: bool) -> Result<(), Error> {
-        self.lock_slot(slot, past, is_settled).await
+        source::lock_slot(self, slot, past, is_settled).await
     }
     #[deprecated(note = "renamed to `unlock_slot`")]
     pub async fn wait_no_longer(&self) -> Result<(), Error> {
-        self.unlock_slot().await
+        source::unlock_slot(self).await
     }
     #[deprecated(note = "renamed to `wal_end`")]
     pub async fn log_end(&self) -> Result<Lsn, Error> {
-        self.wal_end().await
+        preflight::wal_end(self).await
     }
     #[deprecated(note = "renamed to `submit`")]
     pub async fn ask(
@@ -139,19 +141,19 @@ impl Admin {
         verb: OperatorAction,
         filter: &Filter,
     ) -> Result<SubmittedRequest, Error> {
-        self.submit(slot, verb, filter).await
+        operator::submit(self, slot, verb, filter).await
     }
     #[deprecated(note = "renamed to `request_progress`")]
     pub async fn advance(&self, asked: &SubmittedRequest) -> Result<RequestProgress, Error> {
-        self.request_progress(asked).await
+        operator::request_progress(self, asked).await
     }
     #[deprecated(note = "renamed to `result_counts`")]
     pub async fn endings(&self, asked: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
-        self.result_counts(asked).await
+        operator::result_counts(self, asked).await
     }
     #[deprecated(note = "renamed to `event_results`")]
     pub async fn outcomes(&self, asked: &SubmittedRequest, rows: u32) -> Result<Vec<EventResult>, Error> {
-        self.event_results(asked, rows).await
+        operator::event_results(self, asked, rows).await
     }
     #[deprecated(note = "renamed to `plan_replay`")]
     pub async fn replayed(
@@ -160,11 +162,11 @@ impl Admin {
         columns: &Columns,
         replay: &Replay,
     ) -> Result<ReplayPlan, Error> {
-        self.plan_replay(target, columns, replay).await
+        operator::plan_replay(self, target, columns, replay).await
     }
     #[deprecated(note = "renamed to `unsendable_lock`")]
     pub async fn waits(&self, slot: &str) -> Result<Option<UnsendableLock>, Error> {
-        self.unsendable_lock(slot).await
+        source::unsendable_lock(self, slot).await
     }
 }
 

@@ -16,6 +16,13 @@ mod tables;
 pub(crate) mod takeover;
 mod wal;
 
+pub use foreign_logins::foreign_logins;
+use hosts::check_other_hosts;
+pub use message_ids::check_message_ids;
+use polling::{polling_findings, unattended_triggers};
+use schema::schema_findings;
+use server_facts::server_facts;
+
 use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
@@ -28,135 +35,137 @@ use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
+use crate::{operator, preflight, source};
+pub use features::{check_feature, rehearse_feature};
 pub use finding::{Finding, FindingCode, Severity};
+pub use rehearsal::rehearse_delivery;
 use server_facts::ServerFacts;
+pub use takeover::check_takeover;
 
-impl Admin {
-    /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
-    /// table.
-    pub async fn doctor(&self, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
-        let facts = self.server_facts(target, columns).await?;
-        let mut findings = facts.check_privileges();
-        let source = match self.source_for(crate::connect::sqlstate::Operation::Relay, target.slot()).await {
+/// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
+/// table.
+pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
+    let facts = server_facts(admin, target, columns).await?;
+    let mut findings = facts.check_privileges();
+    let source =
+        match preflight::source_for(admin, crate::connect::sqlstate::Operation::Relay, target.slot()).await {
             // Only a database with the polling tables requires a privilege here.
             Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
             source => source?,
         };
-        let mut is_slot_active = false;
-        if source == Source::Wal {
-            // The checks below would advise setting up the WAL source.
-            if let Ok(inspection) = self.inspect(target).await {
-                if let Some(problem) = self.dropped_polling_schema(target, &inspection, false).await? {
-                    return Ok(vec![Finding::fatal(problem)]);
-                }
-                is_slot_active = inspection.slot_holder().is_some();
+    let mut is_slot_active = false;
+    if source == Source::Wal {
+        // The checks below would advise setting up the WAL source.
+        if let Ok(inspection) = preflight::inspect(admin, target).await {
+            if let Some(problem) = source::dropped_polling_schema(admin, target, &inspection, false).await? {
+                return Ok(vec![Finding::fatal(problem)]);
             }
-            self.require_direct_connection().await?;
-        } else {
-            // The other checks may be unable to read these tables.
-            let problems = self.own_table_problems().await?;
-            if !problems.is_empty() {
-                findings.extend(problems.into_iter().map(Finding::fatal));
-                return Ok(findings);
-            }
+            is_slot_active = inspection.slot_holder().is_some();
         }
-        match self.inspect(target).await {
-            Ok(inspection) => {
-                findings.extend(self.preflight_findings(target, &inspection).await);
-                if let Some(poller) = inspection.poller() {
-                    findings.extend(self.polling_findings(target, poller).await?);
-                } else {
-                    findings.extend(facts.wal(target, &inspection));
-                    findings.extend(facts.standbys(self.version(), target, &inspection));
-                }
-                findings.extend(standbys::settings(&inspection));
-                findings.extend(self.unattended_triggers(target).await?);
-                let mut hosts = self.check_other_hosts(target.slot()).await;
-                hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
-                findings.extend(hosts);
-            }
-            // The missing privilege is already among the findings.
-            Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}
-            Err(error) => return Err(error),
+        preflight::require_direct_connection(admin).await?;
+    } else {
+        // The other checks may be unable to read these tables.
+        let problems = preflight::own_table_problems(admin).await?;
+        if !problems.is_empty() {
+            findings.extend(problems.into_iter().map(Finding::fatal));
+            return Ok(findings);
         }
-        if source == Source::Wal {
-            findings.extend(self.replication(&facts, is_slot_active).await);
-            findings.extend(facts.slot_settings());
-            findings.extend(facts.transactions());
-        }
-        findings.extend(self.schema_findings(target).await?);
-        findings.extend(facts.tables(target));
-        findings.extend(self.check_message_ids(target).await?);
-        findings.extend(facts.settings());
-
-        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-        Ok(findings)
     }
-
-    /// Runs the checks that the relay and the operator commands apply before they start.
-    async fn preflight_findings(&self, target: &RelayTarget, inspection: &Inspection) -> Vec<Finding> {
-        let startup = inspection.check(target).and(inspection.check_backfill_done(target));
-        let mut findings = Vec::from_iter(startup.err().map(Finding::fatal));
-        if let Err(Error::Stop(problem)) = self.check_not_blocked(target.slot(), inspection).await {
-            findings.push(Finding::fatal(*problem));
-        }
-        if inspection.check(target).is_ok()
-            && let Err(Error::Stop(problem)) = self.check_relay_reads_requests(target).await
-        {
-            findings.push(Finding::nonfatal(*problem));
-        }
-        let children = inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
-        for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
-            findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
-        }
-        let columns = inspection.check_generated_columns(target).and(inspection.check_payload_type(target));
-        findings.extend(columns.and(inspection.check_id_type(target)).err().map(Finding::fatal));
-        findings
-    }
-
-    /// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
-    /// show. A lack of room is only a warning while a relay is streaming.
-    async fn replication(&self, facts: &ServerFacts, is_slot_active: bool) -> Option<Finding> {
-        const WHAT: &str = "connect for replication";
-        let connecting = ReplicationConnection::open(self);
-        let error = match timeout(self.0.server.connect_timeout, connecting).await {
-            Ok(Ok(_)) => return None,
-            Ok(Err(error)) => error,
-            Err(_) => WireError::connection("no answer in time"),
-        };
-        let finding = match &error {
-            WireError::Server { code, message } if code == "53300" => {
-                let severity = if is_slot_active { Severity::Warning } else { Severity::Error };
-                // 53300 also covers other connection limits. The setting's name appears untranslated in the
-                // message.
-                let finding = if message.contains("max_wal_senders") {
-                    let what = format!("the server has no room for another walsender: {message}");
-                    let why =
-                        "the relay cannot connect or reconnect; changing the setting requires a restart";
-                    let fix = facts.set("max_wal_senders", &(facts.max_wal_senders + 10).max(20).to_string());
-                    Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix.into_iter().take(1))
-                } else {
-                    let what = format!("failed to {WHAT}: {message}");
-                    let finding = Finding::warning(
-                        FindingCode::Stop(Reason::Login),
-                        what,
-                        "the relay needs several connections",
-                    );
-                    finding.fixes(rehearsal::connection_limit_fixes(self, 1).await.unwrap_or_default())
-                };
-                Finding { severity, ..finding }
+    match preflight::inspect(admin, target).await {
+        Ok(inspection) => {
+            findings.extend(preflight_findings(admin, target, &inspection).await);
+            if let Some(poller) = inspection.poller() {
+                findings.extend(polling_findings(admin, target, poller).await?);
+            } else {
+                findings.extend(facts.wal(target, &inspection));
+                findings.extend(facts.standbys(admin.version(), target, &inspection));
             }
-            _ => match sqlstate::replication(WHAT, &error, &self.0.server) {
-                Error::Stop(problem) if problem.reason == Reason::Rights && !problem.cure.is_empty() => {
-                    let cure = vec![cloud::replicate(facts.provider, &quoted(&self.0.server.user))];
-                    Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
-                }
-                Error::Stop(problem) => Finding::fatal(*problem),
-                other => no_replication(&other.to_string()),
-            },
-        };
-        Some(finding)
+            findings.extend(standbys::settings(&inspection));
+            findings.extend(unattended_triggers(admin, target).await?);
+            let mut hosts = check_other_hosts(admin, target.slot()).await;
+            hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
+            findings.extend(hosts);
+        }
+        // The missing privilege is already among the findings.
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}
+        Err(error) => return Err(error),
     }
+    if source == Source::Wal {
+        findings.extend(replication(admin, &facts, is_slot_active).await);
+        findings.extend(facts.slot_settings());
+        findings.extend(facts.transactions());
+    }
+    findings.extend(schema_findings(admin, target).await?);
+    findings.extend(facts.tables(target));
+    findings.extend(check_message_ids(admin, target).await?);
+    findings.extend(facts.settings());
+
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    Ok(findings)
+}
+
+/// Runs the checks that the relay and the operator commands apply before they start.
+async fn preflight_findings(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Vec<Finding> {
+    let startup = inspection.check(target).and(inspection.check_backfill_done(target));
+    let mut findings = Vec::from_iter(startup.err().map(Finding::fatal));
+    if let Err(Error::Stop(problem)) = source::check_not_blocked(admin, target.slot(), inspection).await {
+        findings.push(Finding::fatal(*problem));
+    }
+    if inspection.check(target).is_ok()
+        && let Err(Error::Stop(problem)) = operator::check_relay_reads_requests(admin, target).await
+    {
+        findings.push(Finding::nonfatal(*problem));
+    }
+    let children = inspection.coverage.as_ref().and_then(|coverage| coverage.check_no_children().err());
+    for problem in inspection.check_no_gap(target).err().into_iter().chain(children) {
+        findings.push(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) });
+    }
+    let columns = inspection.check_generated_columns(target).and(inspection.check_payload_type(target));
+    findings.extend(columns.and(inspection.check_id_type(target)).err().map(Finding::fatal));
+    findings
+}
+
+/// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
+/// show. A lack of room is only a warning while a relay is streaming.
+async fn replication(admin: &Admin, facts: &ServerFacts, is_slot_active: bool) -> Option<Finding> {
+    const WHAT: &str = "connect for replication";
+    let connecting = ReplicationConnection::open(admin);
+    let error = match timeout(admin.0.server.connect_timeout, connecting).await {
+        Ok(Ok(_)) => return None,
+        Ok(Err(error)) => error,
+        Err(_) => WireError::connection("no answer in time"),
+    };
+    let finding = match &error {
+        WireError::Server { code, message } if code == "53300" => {
+            let severity = if is_slot_active { Severity::Warning } else { Severity::Error };
+            // 53300 also covers other connection limits. The setting's name appears untranslated in the
+            // message.
+            let finding = if message.contains("max_wal_senders") {
+                let what = format!("the server has no room for another walsender: {message}");
+                let why = "the relay cannot connect or reconnect; changing the setting requires a restart";
+                let fix = facts.set("max_wal_senders", &(facts.max_wal_senders + 10).max(20).to_string());
+                Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix.into_iter().take(1))
+            } else {
+                let what = format!("failed to {WHAT}: {message}");
+                let finding = Finding::warning(
+                    FindingCode::Stop(Reason::Login),
+                    what,
+                    "the relay needs several connections",
+                );
+                finding.fixes(rehearsal::connection_limit_fixes(admin, 1).await.unwrap_or_default())
+            };
+            Finding { severity, ..finding }
+        }
+        _ => match sqlstate::replication(WHAT, &error, &admin.0.server) {
+            Error::Stop(problem) if problem.reason == Reason::Rights && !problem.cure.is_empty() => {
+                let cure = vec![cloud::replicate(facts.provider, &quoted(&admin.0.server.user))];
+                Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
+            }
+            Error::Stop(problem) => Finding::fatal(*problem),
+            other => no_replication(&other.to_string()),
+        },
+    };
+    Some(finding)
 }
 
 /// The finding for a server that accepts SQL connections but no replication connection.

@@ -6,7 +6,10 @@ mod columns;
 pub(crate) mod coverage;
 mod gaps;
 pub(crate) mod inspect;
+pub(crate) mod lost_discards;
+pub(crate) mod own_tables;
 pub(crate) mod relay_row;
+pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod schema_level;
 pub(crate) mod slot_identity;
@@ -14,3 +17,18 @@ pub(crate) mod source_facts;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
 pub(crate) mod untrusted_code;
+
+pub(crate) use coverage::{coverage, record_slot_gap};
+pub(crate) use own_tables::own_table_problems;
+pub use own_tables::polling_warnings;
+pub use restore::{has_moved_since, is_restored, record_polled_timeline, repair_earlier_restore};
+pub use run::{check, check_polling, inspect};
+pub(crate) use run::{inspect_catalog, record_checkpoint, record_coverage, record_slot};
+pub use schema_level::require_current_schema;
+pub use source_kind::{confirmed, has_polling_triggers, require_source, source, source_end};
+pub(crate) use source_kind::{
+    end_of, has_own_table, has_polling_schema, position, require_direct_connection, source_for, wal_end,
+};
+pub use standbys::standbys;
+pub(crate) use untrusted_code::require_trusted_code;
+pub use untrusted_code::untrusted_code;

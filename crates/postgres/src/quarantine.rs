@@ -21,6 +21,8 @@ mod store;
 mod text_encoding;
 mod waiting;
 
+pub use waiting::due_times::check_due_times;
+
 use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

@@ -87,6 +87,13 @@ fn violations(path: &str, text: &str) -> Vec<String> {
             violations.push(format!("{path}: must not depend on {word}"));
         }
     }
+    // A method call needs no import, so it would hide a dependency from the check of the folders' order.
+    if let Some(file) = path.strip_prefix("crates/postgres/src/")
+        && !(file.starts_with("connect") || file.starts_with("compat"))
+        && text.lines().any(|line| line == "impl Admin {")
+    {
+        violations.push(format!("{path}: only connect and compat may add methods to Admin"));
+    }
     violations
 }
 
@@ -107,5 +114,7 @@ mod tests {
         check("testenv/Cargo.toml", "postrider-relay.workspace = true", 1);
         check("crates/relay/Cargo.toml", "description = \"no tokio\"\nserde_json.workspace = true", 0);
         check("crates/relay/Cargo.toml", "tokio.workspace = true", 1);
+        check("crates/postgres/src/connect/hosts.rs", "impl Admin {", 0);
+        check("crates/postgres/src/prune/inbox.rs", "impl Admin {", 1);
     }
 }

@@ -8,6 +8,7 @@ use crate::{
     Admin, Backfill, DeliveredBefore, Error, FatalProblem, Inspection, Progress, Reason, Recovery,
     RelayTarget, SlotOptions, SlotRepair, Source,
 };
+use crate::{preflight, setup};
 
 impl Inspection {
     /// Plans a recovery, if one is needed. Fails for problems that a recovery does not fix. `margin` is used by
@@ -61,14 +62,13 @@ impl Admin {
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
         if recovery.slot == SlotRepair::Replace
-            && self
-                .inspect(target)
+            && preflight::inspect(self, target)
                 .await?
                 .check_slot(target)
                 .is_err_and(|problem| problem.reason == Reason::SlotLost)
         {
-            self.slot_drop(target.slot()).await?;
+            setup::slot_drop(self, target.slot()).await?;
         }
-        self.repair(target, recovery, options, on_progress).await
+        setup::repair(self, target, recovery, options, on_progress).await
     }
 }

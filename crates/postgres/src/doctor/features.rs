@@ -15,6 +15,7 @@ use crate::prune::rehearsal::{self, Untried};
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
+use crate::{operator, preflight, source};
 
 const WHAT: &str = "look up privileges";
 
@@ -69,12 +70,12 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
     if let Feature::Canary = feature {
         // A transactional message is not decoded unless it is committed.
         return admin
-            .rehearse("commit a test event", admin.emit_canary("postrider.doctor", ""))
+            .rehearse("commit a test event", operator::emit_canary(admin, "postrider.doctor", ""))
             .await
             .map(|()| None);
     }
     let mut untried = None;
-    for outbox in &admin.outboxes(target, target.mapping()).await? {
+    for outbox in &source::outboxes(admin, target, target.mapping()).await? {
         untried = untried.or(match feature {
             Feature::Pruning(retention) => {
                 Box::pin(rehearsal::prune(admin, target, outbox, retention)).await?
@@ -90,14 +91,14 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
 async fn rehearse_copy(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<(), Error> {
     const WHAT: &str = "copy the outbox's rows";
     let (source, time) =
-        (admin.source(target.slot()).await?, outbox.time().unwrap_or_else(|| "null".to_owned()));
+        (preflight::source(admin, target.slot()).await?, outbox.time().unwrap_or_else(|| "null".to_owned()));
     let read = format!(
         "select {time}, cardinality({}) from {} o limit 1",
         outbox.bytes(admin.0.encoding),
         outbox.from()
     );
     let copy = async {
-        admin.create_helper_functions(WHAT, &read).await?;
+        source::create_helper_functions(admin, WHAT, &read).await?;
         admin.query(WHAT, Operation::Relay, &read, &[]).await?;
         copy_and_delete(admin, source).await
     };
@@ -109,7 +110,7 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
     let role = admin.query(WHAT, Operation::Relay, "select current_user::text", &[]).await?;
     let role = quoted(role.first().map_or("", |row| row.get(0)));
     let mut needs = Requirements { role, list: Vec::new() };
-    for outbox in admin.outboxes(target, target.mapping()).await? {
+    for outbox in source::outboxes(admin, target, target.mapping()).await? {
         let expressions = match feature {
             Feature::Recovery => {
                 needs.table(&outbox.name, &["select"]);
@@ -139,8 +140,11 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
     }
     match feature {
         Feature::Recovery => {
-            let copies =
-                if admin.source(target.slot()).await? == Source::Wal { "existing" } else { "captured" };
+            let copies = if preflight::source(admin, target.slot()).await? == Source::Wal {
+                "existing"
+            } else {
+                "captured"
+            };
             let copies = TableName { schema: "postrider".to_owned(), table: copies.to_owned() };
             needs.table(&copies, &["select", "insert", "delete"]);
         }

@@ -25,12 +25,9 @@ where here.datname = current_database() and has_database_privilege(login.oid, he
   and (select bool_and(u.database <> here.oid) from own_uses u where pg_has_role(login.oid, u.role, 'usage'))
 order by 1";
 
-impl Admin {
-    /// Lists the writers and consumers that may connect to this database, but belong only to others.
-    #[doc(hidden)]
-    pub async fn foreign_logins(&self) -> Result<Vec<String>, Error> {
-        let rows =
-            self.query("look for logins of other databases", Operation::Relay, FOREIGN_LOGINS, &[]).await?;
-        Ok(rows.iter().map(|row| row.get(0)).collect())
-    }
+/// Lists the writers and consumers that may connect to this database, but belong only to others.
+pub async fn foreign_logins(admin: &Admin) -> Result<Vec<String>, Error> {
+    let rows =
+        admin.query("look for logins of other databases", Operation::Relay, FOREIGN_LOGINS, &[]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
 }

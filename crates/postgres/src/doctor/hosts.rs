@@ -18,45 +18,41 @@ select coalesce(s.temporary or s.wal_status = 'lost' or to_jsonb(s) ->> 'conflic
   coalesce(to_jsonb(s) ->> 'synced' = 'false' and current_setting('sync_replication_slots', true) = 'on', false)
 from pg_replication_slots s where s.slot_name = $1::text";
 
-impl Admin {
-    /// These findings have no executable fix, because `doctor --fix` is piped to the primary.
-    pub(super) async fn check_other_hosts(&self, slot: &str) -> Vec<Finding> {
-        let findings = self.other_hosts().map(|host| async move {
-            self.check_host(host, slot).await.unwrap_or_else(|error| {
-                let why = format!("the relay may be unable to continue there after a failover: {error}");
-                let what = format!("the slot on {host} could not be checked");
-                Some(Finding::warning(FindingCode::StandbySlot, what, why))
-            })
-        });
-        join_all(findings).await.into_iter().flatten().collect()
-    }
+/// These findings have no executable fix, because `doctor --fix` is piped to the primary.
+pub(super) async fn check_other_hosts(admin: &Admin, slot: &str) -> Vec<Finding> {
+    let findings = admin.other_hosts().map(|host| async move {
+        check_host(admin, host, slot).await.unwrap_or_else(|error| {
+            let why = format!("the relay may be unable to continue there after a failover: {error}");
+            let what = format!("the slot on {host} could not be checked");
+            Some(Finding::warning(FindingCode::StandbySlot, what, why))
+        })
+    });
+    join_all(findings).await.into_iter().flatten().collect()
+}
 
-    async fn check_host(&self, host: &Host, slot: &str) -> Result<Option<Finding>, Error> {
-        let Some(ours) = &self.0.primary else { return Ok(None) };
-        let other = Admin::connect_any_role(&self.0.server, host).await?;
-        if let Some(theirs) = &other.0.primary {
-            let what = describe_two_primaries(&self.endpoint(), ours, host, theirs);
-            return Ok(
-                (theirs != ours).then(|| Finding::warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES))
-            );
-        }
-        let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
-        let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
-                              the slot synchronization of PostgreSQL or your cluster manager";
-        let (state, why) = match rows.first().map(|row| (row.get(0), row.get(1))) {
-            None => ("is missing", needs_recovery.to_owned()),
-            Some((_, true)) => (
-                "is not synchronized",
-                format!(
-                    "the standby has its own slot of that name, usually from its time as the primary, which blocks \
-                     synchronization and retains WAL; on that standby only, run select pg_drop_replication_slot({})",
-                    literal(slot)
-                ),
-            ),
-            Some((true, false)) => ("is invalidated or not yet usable", needs_recovery.to_owned()),
-            Some((false, false)) => return Ok(None),
-        };
-        let what = format!("the slot {slot} {state} on the standby {host}");
-        Ok(Some(Finding::warning(FindingCode::StandbySlot, what, why)))
+async fn check_host(admin: &Admin, host: &Host, slot: &str) -> Result<Option<Finding>, Error> {
+    let Some(ours) = &admin.0.primary else { return Ok(None) };
+    let other = Admin::connect_any_role(&admin.0.server, host).await?;
+    if let Some(theirs) = &other.0.primary {
+        let what = describe_two_primaries(&admin.endpoint(), ours, host, theirs);
+        return Ok((theirs != ours).then(|| Finding::warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES)));
     }
+    let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
+    let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
+                          the slot synchronization of PostgreSQL or your cluster manager";
+    let (state, why) = match rows.first().map(|row| (row.get(0), row.get(1))) {
+        None => ("is missing", needs_recovery.to_owned()),
+        Some((_, true)) => (
+            "is not synchronized",
+            format!(
+                "the standby has its own slot of that name, usually from its time as the primary, which blocks \
+                 synchronization and retains WAL; on that standby only, run select pg_drop_replication_slot({})",
+                literal(slot)
+            ),
+        ),
+        Some((true, false)) => ("is invalidated or not yet usable", needs_recovery.to_owned()),
+        Some((false, false)) => return Ok(None),
+    };
+    let what = format!("the slot {slot} {state} on the standby {host}");
+    Ok(Some(Finding::warning(FindingCode::StandbySlot, what, why)))
 }

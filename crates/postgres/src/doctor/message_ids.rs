@@ -22,25 +22,23 @@ join pg_type t on t.oid = a.atttypid
 left join pg_attrdef d on d.adrelid = c.oid and d.adnum = a.attnum
 where n.nspname = $1 and c.relname = $2 and a.attname = $3 and t.typcategory = 'N'";
 
-impl Admin {
-    /// Returns a warning for each `message.id` template that can give rows of different tables the same id.
-    pub async fn check_message_ids(&self, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
-        if target.tables().len() < 2 {
-            return Ok(Vec::new());
-        }
-        let (column, templates) = target.message_ids();
-        let mut sources: Vec<(&TableName, String)> = Vec::new();
-        for table in target.tables() {
-            let parameters = [&*table.schema, &table.table, column];
-            let rows = self.query("inspect the id column", Operation::Relay, ID_SOURCE, &parameters).await?;
-            sources.extend(rows.first().map(|row| (table, row.get(0))));
-        }
-        let findings = templates.iter().enumerate().filter_map(|(route, template)| {
-            let tables = colliding_tables(&sources, template);
-            (!tables.is_empty()).then(|| finding(&comma_list(tables), route, template))
-        });
-        Ok(findings.collect())
+/// Returns a warning for each `message.id` template that can give rows of different tables the same id.
+pub async fn check_message_ids(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+    if target.tables().len() < 2 {
+        return Ok(Vec::new());
     }
+    let (column, templates) = target.message_ids();
+    let mut sources: Vec<(&TableName, String)> = Vec::new();
+    for table in target.tables() {
+        let parameters = [&*table.schema, &table.table, column];
+        let rows = admin.query("inspect the id column", Operation::Relay, ID_SOURCE, &parameters).await?;
+        sources.extend(rows.first().map(|row| (table, row.get(0))));
+    }
+    let findings = templates.iter().enumerate().filter_map(|(route, template)| {
+        let tables = colliding_tables(&sources, template);
+        (!tables.is_empty()).then(|| finding(&comma_list(tables), route, template))
+    });
+    Ok(findings.collect())
 }
 
 fn colliding_tables(sources: &[(&TableName, String)], template: &Template) -> BTreeSet<String> {

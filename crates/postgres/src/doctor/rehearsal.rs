@@ -14,6 +14,7 @@ use crate::quarantine;
 use crate::source::polling::lease::Lease;
 use crate::source::wal::acknowledged;
 use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
 
 /// A relay briefly opens more connections than it keeps, and should have room for at least this many.
 const CONNECTIONS_ADVISED: usize = 6;
@@ -61,7 +62,7 @@ pub async fn rehearse_delivery(
     target: &RelayTarget,
     workload: Workload,
 ) -> Result<Rehearsal, Error> {
-    let inspection = admin.inspect(target).await?;
+    let inspection = preflight::inspect(admin, target).await?;
     let (source, is_relay_active) = (inspection.source().kind(), inspection.source().is_active());
     let mut results = vec![
         admin.rehearse("record a checkpoint", checkpoint(admin, target)).await,
@@ -99,8 +100,8 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
 
 /// Runs the statements that precede the stream. The slot itself is not opened, because a relay would find it taken.
 async fn prepare_stream(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    admin.check(target, None).await?;
-    admin.timeline_history(target).await?;
+    preflight::check(admin, target, None).await?;
+    source::timeline_history(admin, target).await?;
     match acknowledged::start(admin, target.slot()).await {
         // The slot is in use, and its relay has done this.
         Err(Error::Standby { .. }) => Ok(()),
@@ -109,7 +110,7 @@ async fn prepare_stream(admin: &Admin, target: &RelayTarget) -> Result<(), Error
 }
 
 async fn poll(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    admin.check_captured_numbers(target).await?;
+    source::check_captured_numbers(admin, target).await?;
     // Nothing else fires the table's row triggers if no event is pending. Delivery does not need INSERT.
     let may_insert = "select where has_table_privilege('postrider.captured', 'insert')";
     if admin.exists("poll for events", Operation::Poll, may_insert, &[]).await? {

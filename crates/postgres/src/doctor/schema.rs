@@ -4,6 +4,7 @@ use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
+use crate::setup;
 use crate::sql::target::RelayTarget;
 
 /// The unlogged tables among those that hold events, cancellations or positions.
@@ -15,30 +16,27 @@ order by 1";
 /// The most objects that a finding names.
 const NAMES_MAX: usize = 5;
 
-impl Admin {
-    pub(super) async fn schema_findings(&self, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
-        let mut findings = Vec::new();
-        for row in self.query("examine the schema", Operation::Relay, UNLOGGED, &[]).await? {
-            let table = format!("postrider.{}", row.get::<_, &str>(0));
-            let finding = Finding::error(
-                FindingCode::NotDurable,
-                format!("{table} is unlogged"),
-                "a crash or failover would empty it",
-            );
-            findings.push(finding.fix(format!("alter table {table} set logged")));
-        }
-        let changed = self.changed_objects(target).await?;
-        if !changed.is_empty() {
-            let names = changed[..changed.len().min(NAMES_MAX)].join(", ");
-            let more = if changed.len() > NAMES_MAX { ", …" } else { "" };
-            let what = format!(
-                "objects in the schema postrider are missing, or they or their privileges were changed: {names}{more}"
-            );
-            let why =
-                "the relay or the application's commits can fail; init --dry-run shows what the fix restores";
-            findings
-                .push(Finding::warning(FindingCode::Stop(Reason::NoSchema), what, why).fix("postrider init"));
-        }
-        Ok(findings)
+pub(super) async fn schema_findings(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+    let mut findings = Vec::new();
+    for row in admin.query("examine the schema", Operation::Relay, UNLOGGED, &[]).await? {
+        let table = format!("postrider.{}", row.get::<_, &str>(0));
+        let finding = Finding::error(
+            FindingCode::NotDurable,
+            format!("{table} is unlogged"),
+            "a crash or failover would empty it",
+        );
+        findings.push(finding.fix(format!("alter table {table} set logged")));
     }
+    let changed = setup::changed_objects(admin, target).await?;
+    if !changed.is_empty() {
+        let names = changed[..changed.len().min(NAMES_MAX)].join(", ");
+        let more = if changed.len() > NAMES_MAX { ", …" } else { "" };
+        let what = format!(
+            "objects in the schema postrider are missing, or they or their privileges were changed: {names}{more}"
+        );
+        let why =
+            "the relay or the application's commits can fail; init --dry-run shows what the fix restores";
+        findings.push(Finding::warning(FindingCode::Stop(Reason::NoSchema), what, why).fix("postrider init"));
+    }
+    Ok(findings)
 }

@@ -101,23 +101,21 @@ impl Skew {
     }
 }
 
-impl Admin {
-    pub(super) async fn server_facts(
-        &self,
-        target: &RelayTarget,
-        columns: &[&str],
-    ) -> Result<ServerFacts, Error> {
-        let statement = statement(target, columns, self.0.logical);
-        let local_time = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let before = local_time();
-        let rows = self.query("examine the server", Operation::Relay, &statement, &[]).await?;
-        let after = local_time();
-        let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
-        let facts: ServerFacts = serde_json::from_str(text)
-            .map_err(|e| Error::outage("examine the server: read its answer", e))?;
-        let server_time = Duration::from_micros(u64::try_from(facts.clock_us).unwrap_or_default());
-        Ok(ServerFacts { skew: Skew::of(server_time, [before, after]), ..facts })
-    }
+pub(super) async fn server_facts(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &[&str],
+) -> Result<ServerFacts, Error> {
+    let statement = statement(target, columns, admin.0.logical);
+    let local_time = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let before = local_time();
+    let rows = admin.query("examine the server", Operation::Relay, &statement, &[]).await?;
+    let after = local_time();
+    let text: &str = rows.first().map(|row| row.get(0)).unwrap_or_default();
+    let facts: ServerFacts =
+        serde_json::from_str(text).map_err(|e| Error::outage("examine the server: read its answer", e))?;
+    let server_time = Duration::from_micros(u64::try_from(facts.clock_us).unwrap_or_default());
+    Ok(ServerFacts { skew: Skew::of(server_time, [before, after]), ..facts })
 }
 
 fn statement(target: &RelayTarget, columns: &[&str], logical: bool) -> String {

@@ -8,7 +8,10 @@ use crate::connect::privileges;
 use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
+use crate::doctor::polling::lacks_polling_privilege;
+use crate::doctor::server_facts::server_facts;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight;
 use crate::preflight::cloud;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
@@ -18,15 +21,15 @@ const WHAT: &str = "connect for replication";
 
 /// Checks the privileges and the replication login, which a relay first uses when it has the slot or the lease.
 pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let facts = admin.server_facts(target, &[]).await?;
+    let facts = server_facts(admin, target, &[]).await?;
     if let Some(finding) =
         facts.check_privileges().into_iter().find(|found| found.severity == Severity::Error)
     {
         return Err(FatalProblem::new(Reason::Rights, finding.what, finding.why).fixes(finding.cure).into());
     }
     let (server, role) = (&admin.0.server, quoted(&facts.role));
-    if admin.source(target.slot()).await? == Source::Polling {
-        if admin.lacks_polling_privilege().await? {
+    if preflight::source(admin, target.slot()).await? == Source::Polling {
+        if lacks_polling_privilege(admin).await? {
             let what = format!("role {role} lacks a privilege for polling");
             let why = "the relay keeps its lease and reads its events in the schema postrider";
             return Err(FatalProblem::new(Reason::Rights, what, why)

@@ -5,11 +5,9 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::relay_row::COMMITS_LOCALLY;
 
-impl Admin {
-    /// Commits a logical message with this prefix and content; returns once it is committed. The commit does not
-    /// wait for a synchronous standby.
-    pub async fn emit_canary(&self, prefix: &str, content: &str) -> Result<(), Error> {
-        let statement = format!("select pg_logical_emit_message(true, $1, $2)::text where {COMMITS_LOCALLY}");
-        self.query("commit a test event", Operation::Relay, &statement, &[prefix, content]).await.map(drop)
-    }
+/// Commits a logical message with this prefix and content; returns once it is committed. The commit does not
+/// wait for a synchronous standby.
+pub async fn emit_canary(admin: &Admin, prefix: &str, content: &str) -> Result<(), Error> {
+    let statement = format!("select pg_logical_emit_message(true, $1, $2)::text where {COMMITS_LOCALLY}");
+    admin.query("commit a test event", Operation::Relay, &statement, &[prefix, content]).await.map(drop)
 }

@@ -6,18 +6,22 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::operator::replay::with_select_grants;
 use crate::operator::spellings::canonical_uuid;
+use crate::source;
 use crate::source::backfill::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source::backfill::{frames, order};
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// An event must match every criterion that is set, and any one value of a list.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventFilter {
+    /// The ids of the events.
     pub ids: Vec<String>,
+    /// The aggregates of the events.
     pub aggregates: Vec<AggregateKey>,
+    /// The event types.
     pub types: Vec<String>,
     /// The earliest event time (inclusive), in any format that PostgreSQL accepts. A later due time takes its place.
     pub since: Option<String>,
@@ -26,7 +30,6 @@ pub struct EventFilter {
 }
 
 /// A row of an outbox table.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct OutboxRow {
     /// The row as a slot would send it: a relation message and an insert.
@@ -141,117 +144,108 @@ impl EventFilter {
     }
 }
 
-impl Admin {
-    /// Describes the target's tables, and fails if one is missing or cannot be searched with `filter`.
-    pub(crate) async fn searchable_outboxes(
-        &self,
-        target: &RelayTarget,
-        columns: &Columns,
-        filter: &EventFilter,
-    ) -> Result<Vec<Outbox>, Error> {
-        let outboxes = self.outboxes(target, columns).await?;
-        if let Some(missing) =
-            target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name))
-        {
-            return Err(FatalProblem::no_table(missing, "check outbox.table").into());
-        }
-        outboxes.iter().try_for_each(|outbox| filter.check(outbox))?;
-        Ok(outboxes)
+/// Describes the target's tables, and fails if one is missing or cannot be searched with `filter`.
+pub(crate) async fn searchable_outboxes(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+) -> Result<Vec<Outbox>, Error> {
+    let outboxes = source::outboxes(admin, target, columns).await?;
+    if let Some(missing) = target.tables().iter().find(|name| outboxes.iter().all(|one| one.name != **name)) {
+        return Err(FatalProblem::no_table(missing, "check outbox.table").into());
     }
+    outboxes.iter().try_for_each(|outbox| filter.check(outbox))?;
+    Ok(outboxes)
+}
 
-    /// Reads the outbox rows with these ids.
-    #[doc(hidden)]
-    pub async fn outbox_rows_by_id(
-        &self,
-        target: &RelayTarget,
-        columns: &Columns,
-        ids: Vec<String>,
-    ) -> Result<Vec<OutboxRow>, Error> {
-        if ids.is_empty() {
-            return Ok(Vec::new());
-        }
-        let filter = EventFilter { ids, ..EventFilter::default() };
-        let outboxes = self.searchable_outboxes(target, columns, &filter).await?;
-        let rows = self.last_rows(&outboxes, columns, &filter, u32::MAX, |_| "null".to_owned()).await?;
-        Ok(rows.into_iter().map(|(row, _)| row).collect())
+/// Reads the outbox rows with these ids.
+pub async fn outbox_rows_by_id(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    ids: Vec<String>,
+) -> Result<Vec<OutboxRow>, Error> {
+    if ids.is_empty() {
+        return Ok(Vec::new());
     }
+    let filter = EventFilter { ids, ..EventFilter::default() };
+    let outboxes = searchable_outboxes(admin, target, columns, &filter).await?;
+    let rows = last_rows(admin, &outboxes, columns, &filter, u32::MAX, |_| "null".to_owned()).await?;
+    Ok(rows.into_iter().map(|(row, _)| row).collect())
+}
 
-    /// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, which includes
-    /// the select list `more`. Give those columns names, and read them by name.
-    pub(crate) async fn last_rows(
-        &self,
-        outboxes: &[Outbox],
-        columns: &Columns,
-        filter: &EventFilter,
-        limit: u32,
-        more: impl Fn(&Outbox) -> String,
-    ) -> Result<Vec<(OutboxRow, tokio_postgres::Row)>, Error> {
-        let what = "look for the events";
-        let table = |outbox: &Outbox| {
-            format!(
-                "select e.number, e.outbox, {}, {}, {}, {}
-                 from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
-                outbox.bytes(self.0.encoding),
-                outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
-                unix_us(outbox.time().as_deref().unwrap_or("null")),
-                more(outbox),
-                outbox.from(),
-                outbox.oid
-            )
-        };
-        let condition = |outbox: &Outbox| filter.condition(outbox, columns);
-        let ordered = if filter.ids.is_empty() && filter.aggregates.is_empty() {
-            order::last_in_order(outboxes, condition, limit)
-        } else {
-            order::by_due_time(outboxes, condition)
-        };
-        let statement = format!(
-            "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",
-            outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
-        );
-        self.create_helper_functions(what, &statement).await?;
-        let rows = self.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-        let read = |row: tokio_postgres::Row| {
-            let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>(1))?;
-            let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
-            let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
-            let frames = [
-                frames::relation(outbox.oid, &names, &types),
-                frames::insert(outbox.oid, &row.get::<_, Vec<_>>(2)),
-            ];
-            Some((OutboxRow { frames, id: row.get(3), time_us: row.get(4) }, row))
-        };
-        let rows = rows.map_err(|error| self.with_select_grants(error, outboxes))?;
-        Ok(rows.into_iter().filter_map(read).collect())
-    }
+/// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, which includes
+/// the select list `more`. Give those columns names, and read them by name.
+pub(crate) async fn last_rows(
+    admin: &Admin,
+    outboxes: &[Outbox],
+    columns: &Columns,
+    filter: &EventFilter,
+    limit: u32,
+    more: impl Fn(&Outbox) -> String,
+) -> Result<Vec<(OutboxRow, tokio_postgres::Row)>, Error> {
+    let what = "look for the events";
+    let table = |outbox: &Outbox| {
+        format!(
+            "select e.number, e.outbox, {}, {}, {}, {}
+             from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
+            outbox.bytes(admin.0.encoding),
+            outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
+            unix_us(outbox.time().as_deref().unwrap_or("null")),
+            more(outbox),
+            outbox.from(),
+            outbox.oid
+        )
+    };
+    let condition = |outbox: &Outbox| filter.condition(outbox, columns);
+    let ordered = if filter.ids.is_empty() && filter.aggregates.is_empty() {
+        order::last_in_order(outboxes, condition, limit)
+    } else {
+        order::by_due_time(outboxes, condition)
+    };
+    let statement = format!(
+        "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",
+        outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
+    );
+    source::create_helper_functions(admin, what, &statement).await?;
+    let rows = admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
+    let read = |row: tokio_postgres::Row| {
+        let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>(1))?;
+        let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
+        let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
+        let frames = [
+            frames::relation(outbox.oid, &names, &types),
+            frames::insert(outbox.oid, &row.get::<_, Vec<_>>(2)),
+        ];
+        Some((OutboxRow { frames, id: row.get(3), time_us: row.get(4) }, row))
+    };
+    let rows = rows.map_err(|error| with_select_grants(admin, error, outboxes))?;
+    Ok(rows.into_iter().filter_map(read).collect())
+}
 
-    /// Evaluates a time that an operator has typed, and returns it in RFC 3339 format. `ago_s` is subtracted from it.
-    /// The inner error says why it is not a valid time.
-    #[doc(hidden)]
-    pub async fn resolve_time(&self, text: &str, ago_s: u64) -> Result<Result<String, String>, Error> {
-        // A named zone skips or repeats an hour when its clocks change, and PostgreSQL then guesses.
-        let is_zone = |word: &&str| word.starts_with(char::is_alphabetic) && word.contains('/');
-        let is_unclear = text.split(' ').find(is_zone).map_or("false".to_owned(), |zone| {
-            let zone = literal(zone);
-            format!("isfinite(t) and $1::timestamp <> all (array[t at time zone {zone}])
-                or isfinite(t) and $1::timestamp in ((t - interval '1h') at time zone {zone}, (t + interval '1h') at time zone {zone})")
-        });
-        let statement = format!(
-            r#"select case when t between '0001-01-01' and '9999-12-31' then
-                 regexp_replace(to_char(t, 'YYYY-MM-DD"T"HH24:MI:SS.US'), '\.?0*$', '') || 'Z' else t::text end, {is_unclear}
-               from (select $1::timestamptz - interval '{ago_s} seconds') given (t)"#
-        );
-        match self.query("read the time", Operation::Operate, &statement, &[text]).await {
-            Ok(rows) if rows[0].get(1) => {
-                Ok(Err("the clocks of that zone skip or repeat this time; give an offset such as +02:00"
-                    .to_owned()))
-            }
-            Ok(rows) => Ok(Ok(rows[0].get(0))),
-            Err(error) if error.is_about_a_value() => {
-                Ok(Err("it is not a valid date or time zone".to_owned()))
-            }
-            Err(error) => Err(error),
-        }
+/// Evaluates a time that an operator has typed, and returns it in RFC 3339 format. `ago_s` is subtracted from it.
+/// The inner error says why it is not a valid time.
+pub async fn resolve_time(admin: &Admin, text: &str, ago_s: u64) -> Result<Result<String, String>, Error> {
+    // A named zone skips or repeats an hour when its clocks change, and PostgreSQL then guesses.
+    let is_zone = |word: &&str| word.starts_with(char::is_alphabetic) && word.contains('/');
+    let is_unclear = text.split(' ').find(is_zone).map_or("false".to_owned(), |zone| {
+        let zone = literal(zone);
+        format!("isfinite(t) and $1::timestamp <> all (array[t at time zone {zone}])
+            or isfinite(t) and $1::timestamp in ((t - interval '1h') at time zone {zone}, (t + interval '1h') at time zone {zone})")
+    });
+    let statement = format!(
+        r#"select case when t between '0001-01-01' and '9999-12-31' then
+             regexp_replace(to_char(t, 'YYYY-MM-DD"T"HH24:MI:SS.US'), '\.?0*$', '') || 'Z' else t::text end, {is_unclear}
+           from (select $1::timestamptz - interval '{ago_s} seconds') given (t)"#
+    );
+    match admin.query("read the time", Operation::Operate, &statement, &[text]).await {
+        Ok(rows) if rows[0].get(1) => Ok(Err(
+            "the clocks of that zone skip or repeat this time; give an offset such as +02:00".to_owned(),
+        )),
+        Ok(rows) => Ok(Ok(rows[0].get(0))),
+        Err(error) if error.is_about_a_value() => Ok(Err("it is not a valid date or time zone".to_owned())),
+        Err(error) => Err(error),
     }
 }
 

@@ -8,18 +8,19 @@ use postrider_relay::{Columns, Role};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::operator::events::{EventFilter, OutboxRow, unix_us};
+use crate::operator::events::{EventFilter, OutboxRow, last_rows, searchable_outboxes, unix_us};
+use crate::operator::replay::control::has_active_relay;
 use crate::operator::skipped::{may_be_skipped, may_have_changed};
-use crate::operator::stored_events::StoredEvent;
+use crate::operator::stored_events::{StoredEvent, stored_events};
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::text_array;
 use crate::sql::state::RowState::Delivered;
 use crate::sql::target::RelayTarget;
+use crate::{preflight, prune};
 
 /// What the relay's position proves about an outbox row.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RowProof {
     /// The relay has delivered the event or stored it in the quarantine table.
@@ -35,10 +36,11 @@ pub enum RowProof {
 }
 
 /// An outbox row and the evidence about its event.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct FoundRow {
+    /// The row as the relay would read it.
     pub row: OutboxRow,
+    /// What is known about its delivery.
     pub proof: RowProof,
     /// The time of the first cancellation that applies to its id, in microseconds since the Unix epoch.
     pub cancelled_us: Option<i64>,
@@ -50,9 +52,9 @@ pub struct FoundRow {
 }
 
 /// The result of [`Admin::find_events`].
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct FoundEvents {
+    /// The rows that match.
     pub rows: Vec<FoundRow>,
     /// The quarantine rows that match the filter, and all that may belong to `rows`.
     pub stored: Vec<StoredEvent>,
@@ -72,96 +74,87 @@ fn cancelled_us(outbox: &Outbox) -> String {
     ))
 }
 
-impl Admin {
-    /// Returns the last `limit` matching rows of the outbox and of the quarantine table. If a relay is running but
-    /// behind, this waits a few seconds for it.
-    #[doc(hidden)]
-    pub async fn find_events(
-        &self,
-        target: &RelayTarget,
-        columns: &Columns,
-        filter: &EventFilter,
-        limit: u32,
-    ) -> Result<FoundEvents, Error> {
-        let (what, slot) = ("look for the events", target.slot());
-        self.require_current_schema().await?;
-        let outboxes = self.searchable_outboxes(target, columns, filter).await?;
-        let is_active = self.has_active_relay(target).await?;
-        let point = match self.own_published_xid(target, is_active).await {
-            Ok(point) => Ok(point),
-            Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Err(*problem),
-            Err(error) => return Err(error),
-        };
-        let mut passed = std::collections::BTreeMap::new();
-        for outbox in &outboxes {
-            if let Ok(point) = point {
-                passed.insert(outbox.oid, self.passed_rows(target, outbox, point).await?.condition);
-            }
+/// Returns the last `limit` matching rows of the outbox and of the quarantine table. If a relay is running but
+/// behind, this waits a few seconds for it.
+pub async fn find_events(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+    limit: u32,
+) -> Result<FoundEvents, Error> {
+    let (what, slot) = ("look for the events", target.slot());
+    preflight::require_current_schema(admin).await?;
+    let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
+    let is_active = has_active_relay(admin, target).await?;
+    let point = match prune::own_published_xid(admin, target, is_active).await {
+        Ok(point) => Ok(point),
+        Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Err(*problem),
+        Err(error) => return Err(error),
+    };
+    let mut passed = std::collections::BTreeMap::new();
+    for outbox in &outboxes {
+        if let Ok(point) = point {
+            passed.insert(outbox.oid, prune::passed_rows(admin, target, outbox, point).await?.condition);
         }
-        let gaps = self.inspect(target).await?.gaps();
+    }
+    let gaps = preflight::inspect(admin, target).await?.gaps();
 
-        let evidence = |outbox: &Outbox| {
-            let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
-            format!(
-                "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
-                 {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us",
-                full_xid("o.xmin"),
-                cancelled_us(outbox),
-                may_be_skipped(slot, outbox),
-                may_have_changed(slot, outbox),
-                outbox.inserted_us().unwrap_or_else(|| "null".to_owned())
-            )
-        };
-        let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
-            let (xid, table): (i64, u32) = (result.get("xid"), result.get("relation"));
-            let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
-            let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
+    let evidence = |outbox: &Outbox| {
+        let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
+        format!(
+            "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
+             {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us",
+            full_xid("o.xmin"),
+            cancelled_us(outbox),
+            may_be_skipped(slot, outbox),
+            may_have_changed(slot, outbox),
+            outbox.inserted_us().unwrap_or_else(|| "null".to_owned())
+        )
+    };
+    let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
+        let (xid, table): (i64, u32) = (result.get("xid"), result.get("relation"));
+        let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
+        let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
 
-            let proof = match (&point, gap) {
-                (Err(problem), _) => RowProof::Unusable(problem.clone()),
-                (_, Some(gap)) => RowProof::Gap(gap.clone()),
-                _ if result.get("may_be_skipped") => RowProof::Skipped,
-                _ if result.get("passed") => RowProof::Passed,
-                _ => RowProof::NotPassed,
-            };
-            FoundRow {
-                row,
-                proof,
-                cancelled_us: result.get("cancelled_us"),
-                may_have_changed: result.get("may_have_changed"),
-                inserted_us: result.get("inserted_us"),
-            }
+        let proof = match (&point, gap) {
+            (Err(problem), _) => RowProof::Unusable(problem.clone()),
+            (_, Some(gap)) => RowProof::Gap(gap.clone()),
+            _ if result.get("may_be_skipped") => RowProof::Skipped,
+            _ if result.get("passed") => RowProof::Passed,
+            _ => RowProof::NotPassed,
         };
-        let rows: Vec<_> = self
-            .last_rows(&outboxes, columns, filter, limit, evidence)
-            .await?
-            .into_iter()
-            .map(judge)
-            .collect();
-        let mut stored = self.stored_events(slot, &filter.stored_condition(), limit).await?;
-        if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
-            outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
+        FoundRow {
+            row,
+            proof,
+            cancelled_us: result.get("cancelled_us"),
+            may_have_changed: result.get("may_have_changed"),
+            inserted_us: result.get("inserted_us"),
         }
-        let ids = text_array(rows.iter().filter_map(|found| found.row.id.as_ref()));
-        let related =
-            format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
-        stored.extend(self.stored_events(slot, &related, u32::MAX).await?);
-        stored.sort_by_key(|row| row.event.position);
-        stored.dedup_by_key(|row| row.event.position);
-        let now = self.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
-        Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
+    };
+    let rows: Vec<_> =
+        last_rows(admin, &outboxes, columns, filter, limit, evidence).await?.into_iter().map(judge).collect();
+    let mut stored = stored_events(admin, slot, &filter.stored_condition(), limit).await?;
+    if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
+        outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
     }
+    let ids = text_array(rows.iter().filter_map(|found| found.row.id.as_ref()));
+    let related = format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
+    stored.extend(stored_events(admin, slot, &related, u32::MAX).await?);
+    stored.sort_by_key(|row| row.event.position);
+    stored.dedup_by_key(|row| row.event.position);
+    let now = admin.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
+    Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
+}
 
-    /// Whether the slot has an undelivered or discarded row for this aggregate. A table without an id column allows no
-    /// closer match.
-    #[doc(hidden)]
-    pub async fn has_stored_events(
-        &self,
-        slot: &str,
-        aggregate: &postrider_relay::AggregateKey,
-    ) -> Result<bool, Error> {
-        let filter = EventFilter { aggregates: vec![aggregate.clone()], ..EventFilter::default() };
-        let term = format!("q.state <> {Delivered} and {}", filter.stored_condition());
-        Ok(!self.stored_events(slot, &term, 1).await?.is_empty())
-    }
+/// Whether the slot has an undelivered or discarded row for this aggregate. A table without an id column allows no
+/// closer match.
+pub async fn has_stored_events(
+    admin: &Admin,
+    slot: &str,
+    aggregate: &postrider_relay::AggregateKey,
+) -> Result<bool, Error> {
+    let filter = EventFilter { aggregates: vec![aggregate.clone()], ..EventFilter::default() };
+    let term = format!("q.state <> {Delivered} and {}", filter.stored_condition());
+    Ok(!stored_events(admin, slot, &term, 1).await?.is_empty())
 }

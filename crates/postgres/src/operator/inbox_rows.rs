@@ -76,57 +76,65 @@ const DISCARD: &str = "
         and (status in ('received', 'failed') or status = 'processing' and lease_until <= clock_timestamp())
     returning 1";
 
-impl Admin {
-    /// Whether this database has an inbox.
-    pub async fn has_inbox(&self) -> Result<bool, Error> {
-        self.exists("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await
-    }
+/// Whether this database has an inbox.
+pub async fn has_inbox(admin: &Admin) -> Result<bool, Error> {
+    admin.exists("look for the inbox", Operation::ReadInbox, RELATION, &["inbox"]).await
+}
 
-    /// Lists up to `limit` matching messages, oldest first. Of the completed ones, it takes those that were completed first.
-    pub async fn inbox_rows(&self, filter: &InboxFilter, limit: u32) -> Result<Vec<InboxRow>, Error> {
-        let InboxFilter { consumer, message_id, completed } = filter;
-        let rows = if let Some(id) = message_id {
-            by_id(self, consumer.as_deref(), None, id, *completed, limit).await?
-        } else {
-            let limit = i64::from(limit);
-            let parameters: [Parameter<'_>; 3] =
-                [(consumer, Type::TEXT), (completed, Type::BOOL), (&limit, Type::INT8)];
-            let statement = include_str!("inbox_rows/oldest_first.sql");
-            query_by_index(self, "read the inbox", Operation::ReadInbox, statement, &parameters).await?
-        };
-        Ok(rows.iter().map(row).collect())
-    }
+/// Lists up to `limit` matching messages, oldest first. Of the completed ones, it takes those that were completed first.
+pub async fn inbox_rows(admin: &Admin, filter: &InboxFilter, limit: u32) -> Result<Vec<InboxRow>, Error> {
+    let InboxFilter { consumer, message_id, completed } = filter;
+    let rows = if let Some(id) = message_id {
+        by_id(admin, consumer.as_deref(), None, id, *completed, limit).await?
+    } else {
+        let limit = i64::from(limit);
+        let parameters: [Parameter<'_>; 3] =
+            [(consumer, Type::TEXT), (completed, Type::BOOL), (&limit, Type::INT8)];
+        let statement = include_str!("inbox_rows/oldest_first.sql");
+        query_by_index(admin, "read the inbox", Operation::ReadInbox, statement, &parameters).await?
+    };
+    Ok(rows.iter().map(row).collect())
+}
 
-    /// Returns a consumer's messages with this id, from one source or from all.
-    pub async fn inbox_records(
-        &self,
-        consumer: &str,
-        message_id: &str,
-        source: Option<&str>,
-    ) -> Result<Vec<InboxRecord>, Error> {
-        let mut rows = by_id(self, Some(consumer), source, message_id, true, 100).await?;
-        rows.sort_by_cached_key(|row| row.get::<_, String>("source"));
-        let record = |found: &Row| InboxRecord {
-            row: row(found),
-            content_sha256: found.get("content_sha256"),
-            lease_until: found.get("lease_until"),
-            fence: found.get("fence"),
-        };
-        Ok(rows.iter().map(record).collect())
-    }
+/// Returns a consumer's messages with this id, from one source or from all.
+pub async fn inbox_records(
+    admin: &Admin,
+    consumer: &str,
+    message_id: &str,
+    source: Option<&str>,
+) -> Result<Vec<InboxRecord>, Error> {
+    let mut rows = by_id(admin, Some(consumer), source, message_id, true, 100).await?;
+    rows.sort_by_cached_key(|row| row.get::<_, String>("source"));
+    let record = |found: &Row| InboxRecord {
+        row: row(found),
+        content_sha256: found.get("content_sha256"),
+        lease_until: found.get("lease_until"),
+        fence: found.get("fence"),
+    };
+    Ok(rows.iter().map(record).collect())
+}
 
-    /// Resets the attempts of a message that failed or whose lease expired. Returns false if there is no such
-    /// message.
-    pub async fn inbox_retry(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
-        let parameters = [consumer, source, message_id];
-        self.exists("change the inbox", Operation::ChangeInbox, RETRY, &parameters).await
-    }
+/// Resets the attempts of a message that failed or whose lease expired. Returns false if there is no such
+/// message.
+pub async fn inbox_retry(
+    admin: &Admin,
+    consumer: &str,
+    source: &str,
+    message_id: &str,
+) -> Result<bool, Error> {
+    let parameters = [consumer, source, message_id];
+    admin.exists("change the inbox", Operation::ChangeInbox, RETRY, &parameters).await
+}
 
-    /// Deletes a message that is neither completed nor leased. Returns false if there is no such message.
-    pub async fn inbox_discard(&self, consumer: &str, source: &str, message_id: &str) -> Result<bool, Error> {
-        let parameters = [consumer, source, message_id];
-        self.exists("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await
-    }
+/// Deletes a message that is neither completed nor leased. Returns false if there is no such message.
+pub async fn inbox_discard(
+    admin: &Admin,
+    consumer: &str,
+    source: &str,
+    message_id: &str,
+) -> Result<bool, Error> {
+    let parameters = [consumer, source, message_id];
+    admin.exists("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await
 }
 
 async fn by_id(

@@ -15,22 +15,20 @@ join pg_class c on c.oid = r.prrelid
 join pg_namespace n on n.oid = c.relnamespace
 where p.pubname = $1 and n.nspname <> 'postrider'";
 
-impl Admin {
-    /// Returns the quoted name of the target's publication if it contains only the outbox tables and Postrider's
-    /// own. Any other publication probably has other subscribers.
-    pub async fn exclusive_publication(&self, target: &RelayTarget) -> Result<Option<String>, Error> {
-        let (what, name) = ("inspect the publication", target.publication());
-        let by_schema = match self.version() {
-            ..15 => "false",
-            _ => "oid in (select pnpubid from pg_publication_namespace)",
-        };
-        let open_ended =
-            format!("select from pg_publication where pubname = $1 and (puballtables or {by_schema})");
-        if self.exists(what, Operation::Relay, &open_ended, &[name]).await? {
-            return Ok(None);
-        }
-        let rows = self.query(what, Operation::Relay, OTHER_TABLES, &[name]).await?;
-        let mut tables = rows.iter().map(|row| TableName { schema: row.get(0), table: row.get(1) });
-        Ok(tables.all(|table| target.tables().contains(&table)).then(|| quoted(name)))
+/// Returns the quoted name of the target's publication if it contains only the outbox tables and Postrider's
+/// own. Any other publication probably has other subscribers.
+pub async fn exclusive_publication(admin: &Admin, target: &RelayTarget) -> Result<Option<String>, Error> {
+    let (what, name) = ("inspect the publication", target.publication());
+    let by_schema = match admin.version() {
+        ..15 => "false",
+        _ => "oid in (select pnpubid from pg_publication_namespace)",
+    };
+    let open_ended =
+        format!("select from pg_publication where pubname = $1 and (puballtables or {by_schema})");
+    if admin.exists(what, Operation::Relay, &open_ended, &[name]).await? {
+        return Ok(None);
     }
+    let rows = admin.query(what, Operation::Relay, OTHER_TABLES, &[name]).await?;
+    let mut tables = rows.iter().map(|row| TableName { schema: row.get(0), table: row.get(1) });
+    Ok(tables.all(|table| target.tables().contains(&table)).then(|| quoted(name)))
 }

@@ -135,116 +135,117 @@ const FURTHER: &str = r"(
   from json_array_elements(
     regexp_replace(q.further::text, '(?<!\\)((?:\\\\)*)\\u[0-9a-fA-F]{4}', '\1?', 'g')::json) m)";
 
-impl Admin {
-    /// Returns the positions of the next `rows` matching rows. Only parked and released rows count, unless
-    /// `all_states` is set.
-    pub async fn parked_positions(
-        &self,
-        slot: &str,
-        filter: &Filter,
-        all_states: bool,
-        after: Option<Position>,
-        rows: u32,
-    ) -> Result<Vec<Position>, Error> {
-        let mut condition = Condition::of(slot, filter);
-        condition.in_states(if all_states { FAILED } else { UNDELIVERED });
-        if let Some(after) = after {
-            condition.after(after);
-        }
-        let statement = format!(
-            "select q.commit_lsn, q.index from postrider.quarantine q
-             where {} order by q.commit_lsn, q.index limit {rows}",
-            condition.text()
-        );
-        let found = self.query_quarantine("list the quarantine", &statement, &condition).await?;
-        let position = |row| position::position(row, 0);
-        found.iter().map(position).collect::<Result<_, _>>().map_err(unreadable)
+/// Returns the positions of the next `rows` matching rows. Only parked and released rows count, unless
+/// `all_states` is set.
+pub async fn parked_positions(
+    admin: &Admin,
+    slot: &str,
+    filter: &Filter,
+    all_states: bool,
+    after: Option<Position>,
+    rows: u32,
+) -> Result<Vec<Position>, Error> {
+    let mut condition = Condition::of(slot, filter);
+    condition.in_states(if all_states { FAILED } else { UNDELIVERED });
+    if let Some(after) = after {
+        condition.after(after);
     }
+    let statement = format!(
+        "select q.commit_lsn, q.index from postrider.quarantine q
+         where {} order by q.commit_lsn, q.index limit {rows}",
+        condition.text()
+    );
+    let found = query_quarantine(admin, "list the quarantine", &statement, &condition).await?;
+    let position = |row| position::position(row, 0);
+    found.iter().map(position).collect::<Result<_, _>>().map_err(unreadable)
+}
 
-    /// The rows at these positions, in their order.
-    pub async fn parked_events(&self, slot: &str, positions: &[Position]) -> Result<Vec<ParkedEvent>, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.at_positions(positions);
-        let statement = format!(
-            "select {} from postrider.quarantine q where {} order by q.commit_lsn, q.index",
-            event_json(Some(TEXT_MAX)),
-            condition.text()
-        );
-        let found = self.query_quarantine("list the quarantine", &statement, &condition).await?;
-        found.iter().map(|row| document(row, 0)).collect()
-    }
+/// The rows at these positions, in their order.
+pub async fn parked_events(
+    admin: &Admin,
+    slot: &str,
+    positions: &[Position],
+) -> Result<Vec<ParkedEvent>, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.at_positions(positions);
+    let statement = format!(
+        "select {} from postrider.quarantine q where {} order by q.commit_lsn, q.index",
+        event_json(Some(TEXT_MAX)),
+        condition.text()
+    );
+    let found = query_quarantine(admin, "list the quarantine", &statement, &condition).await?;
+    found.iter().map(|row| document(row, 0)).collect()
+}
 
-    /// One row in full, with its body if that is asked for; None if there is no such row.
-    pub async fn parked_message(
-        &self,
-        slot: &str,
-        position: Position,
-        body: bool,
-    ) -> Result<Option<ParkedMessage>, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.at_positions(&[position]);
-        let statement = format!(
-            "select {}, json_build_object('correlation_id', q.correlation_id, 'content_type', q.content_type,
-               'timestamp_s', q.timestamp_s, 'headers', q.headers, 'outbox_row', q.outbox_row,
-               'command_id', q.command_id, 'further', {})::text, {}
-             from postrider.quarantine q where {}",
-            event_json(None),
-            SchemaLevel::read(self).await?.or_null(SchemaLevel::ROUTES, FURTHER),
-            if body { "q.body" } else { "null::bytea" },
-            condition.text()
-        );
-        let found = self.query_quarantine("show the quarantined event", &statement, &condition).await?;
-        let Some(row) = found.first() else { return Ok(None) };
-        Ok(Some(ParkedMessage { event: document(row, 0)?, rest: document(row, 1)?, body: row.get(2) }))
-    }
+/// One row in full, with its body if that is asked for; None if there is no such row.
+pub async fn parked_message(
+    admin: &Admin,
+    slot: &str,
+    position: Position,
+    body: bool,
+) -> Result<Option<ParkedMessage>, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.at_positions(&[position]);
+    let statement = format!(
+        "select {}, json_build_object('correlation_id', q.correlation_id, 'content_type', q.content_type,
+           'timestamp_s', q.timestamp_s, 'headers', q.headers, 'outbox_row', q.outbox_row,
+           'command_id', q.command_id, 'further', {})::text, {}
+         from postrider.quarantine q where {}",
+        event_json(None),
+        SchemaLevel::read(admin).await?.or_null(SchemaLevel::ROUTES, FURTHER),
+        if body { "q.body" } else { "null::bytea" },
+        condition.text()
+    );
+    let found = query_quarantine(admin, "show the quarantined event", &statement, &condition).await?;
+    let Some(row) = found.first() else { return Ok(None) };
+    Ok(Some(ParkedMessage { event: document(row, 0)?, rest: document(row, 1)?, body: row.get(2) }))
+}
 
-    /// Sums up the undelivered rows that match the filter.
-    pub async fn parked_totals(&self, slot: &str, filter: &Filter) -> Result<Totals, Error> {
-        let mut condition = Condition::of(slot, filter);
-        condition.in_states(UNDELIVERED);
-        let statement = format!(
-            "select count(*), count(distinct q.aggregate_key), coalesce(sum(octet_length(q.body)), 0)::bigint
-             from postrider.quarantine q where {}",
-            condition.text()
-        );
-        let found = self.query_quarantine("count the quarantine", &statement, &condition).await?;
-        let number = |column| found.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
-        Ok(Totals { events: number(0), aggregates: number(1), bytes: number(2) })
-    }
+/// Sums up the undelivered rows that match the filter.
+pub async fn parked_totals(admin: &Admin, slot: &str, filter: &Filter) -> Result<Totals, Error> {
+    let mut condition = Condition::of(slot, filter);
+    condition.in_states(UNDELIVERED);
+    let statement = format!(
+        "select count(*), count(distinct q.aggregate_key), coalesce(sum(octet_length(q.body)), 0)::bigint
+         from postrider.quarantine q where {}",
+        condition.text()
+    );
+    let found = query_quarantine(admin, "count the quarantine", &statement, &condition).await?;
+    let number = |column| found.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
+    Ok(Totals { events: number(0), aggregates: number(1), bytes: number(2) })
+}
 
-    /// Counts parked and released rows by reason, stopping at 100,000.
-    pub async fn undelivered(&self, slot: &str) -> Result<Undelivered, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.in_states(UNDELIVERED);
-        let limit = condition.add(i64::from(COUNT_MAX) + 1, Type::INT8);
-        let statement = format!(
-            "select s.state, s.reason, count(*) from (
-               select q.state, q.reason from postrider.quarantine q where {} limit {limit}) s
-             group by s.state, s.reason",
-            condition.text()
-        );
-        let (what, parameters) = ("count the quarantine", condition.parameters());
-        let found =
-            self.query_within(what, Operation::Operate, QUERY_TIMEOUT, &statement, &parameters).await?;
-        let mut counted = Undelivered { parked: 0, released: 0, reasons: BTreeMap::new(), complete: true };
-        for row in found {
-            let (state, reason, events): (&str, String, i64) = (row.get(0), row.get(1), row.get(2));
-            let events = events.cast_unsigned();
-            *(if state == Parked.as_str() { &mut counted.parked } else { &mut counted.released }) += events;
-            *counted.reasons.entry(reason).or_default() += events;
-        }
-        counted.complete = counted.parked + counted.released <= u64::from(COUNT_MAX);
-        Ok(counted)
+/// Counts parked and released rows by reason, stopping at 100,000.
+pub async fn undelivered(admin: &Admin, slot: &str) -> Result<Undelivered, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.in_states(UNDELIVERED);
+    let limit = condition.add(i64::from(COUNT_MAX) + 1, Type::INT8);
+    let statement = format!(
+        "select s.state, s.reason, count(*) from (
+           select q.state, q.reason from postrider.quarantine q where {} limit {limit}) s
+         group by s.state, s.reason",
+        condition.text()
+    );
+    let (what, parameters) = ("count the quarantine", condition.parameters());
+    let found = admin.query_within(what, Operation::Operate, QUERY_TIMEOUT, &statement, &parameters).await?;
+    let mut counted = Undelivered { parked: 0, released: 0, reasons: BTreeMap::new(), complete: true };
+    for row in found {
+        let (state, reason, events): (&str, String, i64) = (row.get(0), row.get(1), row.get(2));
+        let events = events.cast_unsigned();
+        *(if state == Parked.as_str() { &mut counted.parked } else { &mut counted.released }) += events;
+        *counted.reasons.entry(reason).or_default() += events;
     }
+    counted.complete = counted.parked + counted.released <= u64::from(COUNT_MAX);
+    Ok(counted)
+}
 
-    pub(crate) async fn query_quarantine(
-        &self,
-        what: &str,
-        statement: &str,
-        condition: &Condition,
-    ) -> Result<Vec<Row>, Error> {
-        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &condition.parameters()).await
-    }
+pub(crate) async fn query_quarantine(
+    admin: &Admin,
+    what: &str,
+    statement: &str,
+    condition: &Condition,
+) -> Result<Vec<Row>, Error> {
+    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &condition.parameters()).await
 }
 
 /// An SQL expression that renders the row `q` as the JSON of a [`ParkedEvent`].

@@ -16,8 +16,9 @@ use self::plan::ReplayPlan;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::operator::events::EventFilter;
+use crate::operator::events::{EventFilter, searchable_outboxes};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::CANCELLED;
 use crate::source::backfill::outbox_table::Outbox;
@@ -40,136 +41,131 @@ pub struct Replay {
 }
 
 /// Where a replay sends its events.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum ReplayTo<'a> {
     /// Each event takes its own route.
     OwnRoute,
+    /// Another exchange.
     Exchange(&'a str),
+    /// One queue.
     Queue(&'a str),
 }
 
-impl Admin {
-    /// Finds the matching rows that are currently in the outbox tables.
-    pub async fn plan_replay(
-        &self,
-        target: &RelayTarget,
-        columns: &Columns,
-        replay: &Replay,
-    ) -> Result<ReplayPlan, Error> {
-        let Replay { ids, aggregates, since, until } = replay.clone();
-        self.plan_replay_of(
-            target,
-            columns,
-            &EventFilter { ids, aggregates, types: Vec::new(), since, until },
-        )
+/// Finds the matching rows that are currently in the outbox tables.
+pub(crate) async fn plan_replay(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    replay: &Replay,
+) -> Result<ReplayPlan, Error> {
+    let Replay { ids, aggregates, since, until } = replay.clone();
+    plan_replay_of(admin, target, columns, &EventFilter { ids, aggregates, types: Vec::new(), since, until })
         .await
-    }
+}
 
-    /// Like [`Self::plan_replay`], with all criteria.
-    #[doc(hidden)]
-    pub async fn plan_replay_of(
-        &self,
-        target: &RelayTarget,
-        columns: &Columns,
-        filter: &EventFilter,
-    ) -> Result<ReplayPlan, Error> {
-        let outboxes = self.searchable_outboxes(target, columns, filter).await?;
-        if let Some(outbox) = outboxes.iter().find(|outbox| outbox.part(Role::Id).is_none()) {
-            let what = format!("the table {} has no column for outbox.id", outbox.name);
-            let why = "its message ids are derived from WAL positions, which the table does not store, \
-                so consumers would treat replayed events as new ones";
-            return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
-        }
-        ReplayPlan::read(self, outboxes, |outbox| filter.condition(outbox, columns)).await
+/// Like [`plan_replay()`], with all criteria.
+pub async fn plan_replay_of(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+) -> Result<ReplayPlan, Error> {
+    let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
+    if let Some(outbox) = outboxes.iter().find(|outbox| outbox.part(Role::Id).is_none()) {
+        let what = format!("the table {} has no column for outbox.id", outbox.name);
+        let why = "its message ids are derived from WAL positions, which the table does not store, \
+            so consumers would treat replayed events as new ones";
+        return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
     }
+    ReplayPlan::read(admin, outboxes, |outbox| filter.condition(outbox, columns)).await
+}
 
-    /// Removes the rows that `filter` rejects from the plan, and returns their number.
-    pub async fn filter_replay(&self, plan: &mut ReplayPlan, filter: &RowFilter) -> Result<usize, Error> {
-        plan.apply_filter(self, filter, &mut |_| {}).await
-    }
+/// Removes the rows that `filter` rejects from the plan, and returns their number.
+pub(crate) async fn filter_replay(
+    admin: &Admin,
+    plan: &mut ReplayPlan,
+    filter: &RowFilter,
+) -> Result<usize, Error> {
+    plan.apply_filter(admin, filter, &mut |_| {}).await
+}
 
-    /// Adds the SELECT grants for the outbox tables to a privilege error.
-    pub(crate) fn with_select_grants(&self, error: Error, outboxes: &[Outbox]) -> Error {
-        let names: Vec<&str> = outboxes
-            .iter()
-            .flat_map(|outbox| [outbox.name.schema.as_str(), outbox.name.table.as_str()])
-            .collect();
-        error.if_denied_on(&names, |problem| {
-            let role = quoted(&self.0.server.user);
-            problem.why = format!("role {role} may not read the outbox");
-            let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
-            problem.cure = outboxes.iter().map(grant).collect();
-        })
-    }
+/// Adds the SELECT grants for the outbox tables to a privilege error.
+pub(crate) fn with_select_grants(admin: &Admin, error: Error, outboxes: &[Outbox]) -> Error {
+    let names: Vec<&str> = outboxes
+        .iter()
+        .flat_map(|outbox| [outbox.name.schema.as_str(), outbox.name.table.as_str()])
+        .collect();
+    error.if_denied_on(&names, |problem| {
+        let role = quoted(&admin.0.server.user);
+        problem.why = format!("role {role} may not read the outbox");
+        let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
+        problem.cure = outboxes.iter().map(grant).collect();
+    })
+}
 
-    /// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
-    /// submitted.
-    ///
-    /// Returns the number of rows that still existed, and a WAL position that the slot passes once all of
-    /// them are delivered or quarantined.
-    pub async fn replay(
-        &self,
-        target: &RelayTarget,
-        plan: &ReplayPlan,
-        exchange: Option<&str>,
-        on_progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<(u64, Lsn), Error> {
-        let to = exchange.map_or(ReplayTo::OwnRoute, ReplayTo::Exchange);
-        let mut submitted = 0;
-        for number in 0..plan.pages() {
-            submitted += self.submit_replay_rows(target, plan, &plan.page(number).await?, to, None).await?;
-            on_progress(submitted);
-        }
-        Ok((submitted, self.source_end(target.slot()).await?))
+/// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
+/// submitted.
+///
+/// Returns the number of rows that still existed, and a WAL position that the slot passes once all of
+/// them are delivered or quarantined.
+pub(crate) async fn replay(
+    admin: &Admin,
+    target: &RelayTarget,
+    plan: &ReplayPlan,
+    exchange: Option<&str>,
+    on_progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<(u64, Lsn), Error> {
+    let to = exchange.map_or(ReplayTo::OwnRoute, ReplayTo::Exchange);
+    let mut submitted = 0;
+    for number in 0..plan.pages() {
+        submitted += submit_replay_rows(admin, target, plan, &plan.page(number).await?, to, None).await?;
+        on_progress(submitted);
     }
+    Ok((submitted, preflight::source_end(admin, target.slot()).await?))
+}
 
-    /// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
-    /// [`Self::start_replay`].
-    #[doc(hidden)]
-    pub async fn submit_replay_rows(
-        &self,
-        target: &RelayTarget,
-        plan: &ReplayPlan,
-        rows: &[RowLocation],
-        to: ReplayTo<'_>,
-        id: Option<i64>,
-    ) -> Result<u64, Error> {
-        let what = "submit the replay requests";
-        let statement = insert(target, plan, to, id);
-        self.begin(what).await?;
-        let inserted = query_locations(self, what, &statement, rows).await?;
-        let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
-        let delete = "delete from postrider.command where id = any($1)";
-        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)])
-            .await?;
-        self.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, self.0.client.end("commit")).await?;
-        Ok(ids.len() as u64)
-    }
+/// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
+/// [`start_replay()`].
+pub async fn submit_replay_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    plan: &ReplayPlan,
+    rows: &[RowLocation],
+    to: ReplayTo<'_>,
+    id: Option<i64>,
+) -> Result<u64, Error> {
+    let what = "submit the replay requests";
+    let statement = insert(target, plan, to, id);
+    admin.begin(what).await?;
+    let inserted = query_locations(admin, what, &statement, rows).await?;
+    let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
+    let delete = "delete from postrider.command where id = any($1)";
+    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)]).await?;
+    admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, admin.0.client.end("commit")).await?;
+    Ok(ids.len() as u64)
+}
 
-    /// Counts the replayed events that were quarantined at or after this position.
-    pub async fn replays_parked(&self, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
-        Ok(self.parked_replay_rows(target, since, None).await?.iter().map(|(_, events)| events).sum())
-    }
+/// Counts the replayed events that were quarantined at or after this position.
+pub(crate) async fn replays_parked(admin: &Admin, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
+    Ok(parked_replay_rows(admin, target, since, None).await?.iter().map(|(_, events)| events).sum())
+}
 
-    /// Like [`Self::replays_parked`], but for each reason, and only for one replay if its id is known.
-    #[doc(hidden)]
-    pub async fn parked_replay_rows(
-        &self,
-        target: &RelayTarget,
-        since: Lsn,
-        id: Option<i64>,
-    ) -> Result<Vec<(String, u64)>, Error> {
-        let own = id.map_or_else(String::new, |id| format!("and coalesce(q.replay_id, {id}) = {id}"));
-        let statement = format!(
-            "select q.reason, count(*) from postrider.quarantine q
-             where q.slot = $1 and q.commit_lsn >= '{since}' and q.state = {Parked} and {HAS_REPLAY_HEADER} {own}
-             group by 1 order by 1"
-        );
-        let rows =
-            self.query("count quarantined replays", Operation::Operate, &statement, &[target.slot()]).await?;
-        Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
-    }
+/// Like [`replays_parked()`], but for each reason, and only for one replay if its id is known.
+pub async fn parked_replay_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    since: Lsn,
+    id: Option<i64>,
+) -> Result<Vec<(String, u64)>, Error> {
+    let own = id.map_or_else(String::new, |id| format!("and coalesce(q.replay_id, {id}) = {id}"));
+    let statement = format!(
+        "select q.reason, count(*) from postrider.quarantine q
+         where q.slot = $1 and q.commit_lsn >= '{since}' and q.state = {Parked} and {HAS_REPLAY_HEADER} {own}
+         group by 1 order by 1"
+    );
+    let rows =
+        admin.query("count quarantined replays", Operation::Operate, &statement, &[target.slot()]).await?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
 }
 
 /// Builds the INSERT of the requests, for [`query_locations`].

@@ -4,7 +4,7 @@
 //! notifies the relay. Without that function, the statement submits a request for the relay to execute. A large request is
 //! split over several rows of `postrider.command` in the same transaction.
 
-pub(super) mod decision;
+pub(crate) mod decision;
 
 use postrider_relay::{Lsn, OperatorAction};
 use serde::Deserialize;
@@ -16,7 +16,8 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::filter::{Condition, Filter, pending};
-use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json};
+use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json, query_quarantine};
+use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
@@ -54,7 +55,7 @@ impl SubmittedRequest {
         if decision::is_applied_at_commit(admin, target.slot()).await? {
             return Ok(());
         }
-        admin.check_relay_reads_requests(target).await
+        check_relay_reads_requests(admin, target).await
     }
 
     /// Whether the rows were changed when the request committed.
@@ -166,205 +167,198 @@ pub(crate) fn affected_states(verb: OperatorAction) -> States {
     }
 }
 
-impl Admin {
-    /// Checks that a relay would receive requests: the slot is usable, and the publication includes
-    /// `postrider.command`. With polling, that table needs its trigger.
-    pub async fn check_relay_reads_requests(&self, target: &RelayTarget) -> Result<(), Error> {
-        let (slot, publication) = (target.slot(), target.publication());
-        if self.source_for(Operation::Operate, slot).await? == Source::Polling
-            && let Some(poller) = self.inspect(target).await?.poller()
-        {
-            return Ok(poller.check_captures_requests()?);
-        }
-        let statement = "
-            select case when s.slot_name is null then 'missing' when s.wal_status = 'lost' then 'lost' end,
-              exists (select from pg_publication_tables t
-                      where t.pubname = $2 and t.schemaname = 'postrider' and t.tablename = 'command')
-            from (values ($1)) asked (slot) left join pg_replication_slots s on s.slot_name = asked.slot";
-        let names = [slot, publication];
-        let rows =
-            self.query("check the slot and publication", Operation::Operate, statement, &names).await?;
-        let row = rows.first().ok_or_else(|| Error::Outage("check the slot: no result".to_owned()))?;
-        let why = "the relay would not receive requests, so none was submitted";
-        if let Some(state) = row.get::<_, Option<&str>>(0) {
-            let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
-            let what = format!("the slot {slot} is {state}");
-            return Err(FatalProblem::new(reason, what, why).fix("postrider recover").into());
-        }
-        if !row.get::<_, bool>(1) {
-            let name = quoted(publication);
-            let what = format!("the publication {name} does not cover the table postrider.command");
-            let fix = format!("alter publication {name} add table postrider.command");
-            return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix(fix).into());
-        }
-        Ok(())
+/// Checks that a relay would receive requests: the slot is usable, and the publication includes
+/// `postrider.command`. With polling, that table needs its trigger.
+pub async fn check_relay_reads_requests(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let (slot, publication) = (target.slot(), target.publication());
+    if preflight::source_for(admin, Operation::Operate, slot).await? == Source::Polling
+        && let Some(poller) = preflight::inspect(admin, target).await?.poller()
+    {
+        return Ok(poller.check_captures_requests()?);
     }
-
-    /// Applies an action to the matching rows, or asks a relay before release 0.4 to do so. A retry also sends the
-    /// scheduled events that the filter names by id or position.
-    pub async fn submit(
-        &self,
-        slot: &str,
-        verb: OperatorAction,
-        filter: &Filter,
-    ) -> Result<SubmittedRequest, Error> {
-        let names_events = !filter.ids.is_empty() || !filter.positions.is_empty();
-        let mut rows = format!("q.state in {}", affected_states(verb));
-        if verb == OperatorAction::Retry
-            && names_events
-            && SchemaLevel::read(self).await? >= SchemaLevel::SCHEDULING
-        {
-            rows = format!("{rows} or {}", pending());
-        }
-        self.submit_rows(slot, verb, filter, &rows).await
+    let statement = "
+        select case when s.slot_name is null then 'missing' when s.wal_status = 'lost' then 'lost' end,
+          exists (select from pg_publication_tables t
+                  where t.pubname = $2 and t.schemaname = 'postrider' and t.tablename = 'command')
+        from (values ($1)) asked (slot) left join pg_replication_slots s on s.slot_name = asked.slot";
+    let names = [slot, publication];
+    let rows = admin.query("check the slot and publication", Operation::Operate, statement, &names).await?;
+    let row = rows.first().ok_or_else(|| Error::Outage("check the slot: no result".to_owned()))?;
+    let why = "the relay would not receive requests, so none was submitted";
+    if let Some(state) = row.get::<_, Option<&str>>(0) {
+        let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
+        let what = format!("the slot {slot} is {state}");
+        return Err(FatalProblem::new(reason, what, why).fix("postrider recover").into());
     }
+    if !row.get::<_, bool>(1) {
+        let name = quoted(publication);
+        let what = format!("the publication {name} does not cover the table postrider.command");
+        let fix = format!("alter publication {name} add table postrider.command");
+        return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix(fix).into());
+    }
+    Ok(())
+}
 
-    /// Submits a request for the matching rows that also meet the SQL condition `rows`.
-    pub(super) async fn submit_rows(
-        &self,
-        slot: &str,
-        verb: OperatorAction,
-        filter: &Filter,
-        rows: &str,
-    ) -> Result<SubmittedRequest, Error> {
-        let source = self.source_for(Operation::Operate, slot).await?;
-        let mut condition = Condition::of(slot, filter);
-        let states = affected_states(verb);
-        condition.require(rows);
-        let whole = match verb {
-            OperatorAction::Retry | OperatorAction::Park => true,
-            // Discard only the matching rows, never the rest of their aggregates.
-            OperatorAction::Discard => filter.is_by_aggregate(),
-        };
-        let action = condition.add(verb.as_str(), Type::TEXT);
-        let whole = condition.add(whole, Type::BOOL);
-        let asked = if decision::may_decide(self).await? { DECIDE } else { SUBMIT };
-        let statement = format!(
-            "
+/// Applies an action to the matching rows, or asks a relay before release 0.4 to do so. A retry also sends the
+/// scheduled events that the filter names by id or position.
+pub async fn submit(
+    admin: &Admin,
+    slot: &str,
+    verb: OperatorAction,
+    filter: &Filter,
+) -> Result<SubmittedRequest, Error> {
+    let names_events = !filter.ids.is_empty() || !filter.positions.is_empty();
+    let mut rows = format!("q.state in {}", affected_states(verb));
+    if verb == OperatorAction::Retry
+        && names_events
+        && SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING
+    {
+        rows = format!("{rows} or {}", pending());
+    }
+    submit_rows(admin, slot, verb, filter, &rows).await
+}
+
+/// Submits a request for the matching rows that also meet the SQL condition `rows`.
+pub(super) async fn submit_rows(
+    admin: &Admin,
+    slot: &str,
+    verb: OperatorAction,
+    filter: &Filter,
+    rows: &str,
+) -> Result<SubmittedRequest, Error> {
+    let source = preflight::source_for(admin, Operation::Operate, slot).await?;
+    let mut condition = Condition::of(slot, filter);
+    let states = affected_states(verb);
+    condition.require(rows);
+    let whole = match verb {
+        OperatorAction::Retry | OperatorAction::Park => true,
+        // Discard only the matching rows, never the rest of their aggregates.
+        OperatorAction::Discard => filter.is_by_aggregate(),
+    };
+    let action = condition.add(verb.as_str(), Type::TEXT);
+    let whole = condition.add(whole, Type::BOOL);
+    let asked = if decision::may_decide(admin).await? { DECIDE } else { SUBMIT };
+    let statement = format!(
+        "
 with source as materialized (select {} as end_lsn, {action} as action),
 chosen as materialized (
   select q.commit_lsn, q.index, {whole} and q.scope = 'key' and q.aggregate_key is not null as whole,
-    q.aggregate_key as key
+q.aggregate_key as key
   from postrider.quarantine q where {}),
 keys as materialized (select distinct c.key from chosen c where c.whole),{asked}
 select a.requests, a.is_applied, now() as at,
   (select count(*) from chosen) as events, (select count(*) from keys) as aggregates,
   (select coalesce(sum(q.parked), 0)::bigint from keys k cross join lateral (
-     select count(*) as parked from postrider.quarantine q
-     where q.slot = $1 and q.aggregate_key = k.key and q.state in {states} and q.scope = 'key') q)
-    - (select count(*) from chosen c where c.whole) as followers,
+ select count(*) as parked from postrider.quarantine q
+ where q.slot = $1 and q.aggregate_key = k.key and q.state in {states} and q.scope = 'key') q)
+- (select count(*) from chosen c where c.whole) as followers,
   (select s.end_lsn from source s)
 from asked a",
-            source.end_sql(slot),
-            condition.text()
-        );
-        let rows = self.query_quarantine("submit the request", &statement, &condition).await?;
-        let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
-        let number = |column: &str| row.get::<_, i64>(column).cast_unsigned();
-        // This needs a second statement, because the position must be after the commit.
-        let written_lsn = self.end_of(source, slot).await?;
-        Ok(SubmittedRequest {
-            commands: row.get("requests"),
-            events: number("events"),
-            aggregates: number("aggregates"),
-            followers: number("followers"),
-            verb,
-            slot: slot.to_owned(),
-            source,
-            chosen_lsn: row.get("end_lsn"),
-            written_lsn,
-            applied: row.get::<_, bool>("is_applied").then(|| Withdrawal { at: row.get("at") }),
-        })
-    }
+        source.end_sql(slot),
+        condition.text()
+    );
+    let rows = query_quarantine(admin, "submit the request", &statement, &condition).await?;
+    let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
+    let number = |column: &str| row.get::<_, i64>(column).cast_unsigned();
+    // This needs a second statement, because the position must be after the commit.
+    let written_lsn = preflight::end_of(admin, source, slot).await?;
+    Ok(SubmittedRequest {
+        commands: row.get("requests"),
+        events: number("events"),
+        aggregates: number("aggregates"),
+        followers: number("followers"),
+        verb,
+        slot: slot.to_owned(),
+        source,
+        chosen_lsn: row.get("end_lsn"),
+        written_lsn,
+        applied: row.get::<_, bool>("is_applied").then(|| Withdrawal { at: row.get("at") }),
+    })
+}
 
-    /// Reads the relay's progress, scanning only undelivered rows.
-    pub async fn request_progress(&self, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
-        let (sent, untouched) = match request.verb {
-            OperatorAction::Retry => (
-                format!("u.state = {Released}"),
-                format!("u.state in ({Parked}, {Scheduled}) and (u.command_id = any($2)) is not true"),
-            ),
-            OperatorAction::Discard => ("false".to_owned(), "true".to_owned()),
-            OperatorAction::Park => ("false".to_owned(), format!("u.state = {Released}")),
-        };
-        let statement = format!(
-            "{NAMED},
-             undelivered as ({OPEN})
-             select count(*) filter (where {sent}), count(*) filter (where {untouched}),
-               {}::text
-             from undelivered u",
-            request.source.confirmed_sql(&request.slot)
-        );
-        let rows = self.query_request("follow the request", request, &statement).await?;
-        let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;
-        let confirmed: Option<&str> = row.get(2);
-        let confirmed: Option<Lsn> = confirmed.and_then(|lsn| lsn.parse().ok());
-        let number = |column| row.get::<_, i64>(column).cast_unsigned();
-        let passed = confirmed.is_some_and(|lsn| lsn >= request.written_lsn);
-        let Some(withdrawal) = request.applied else {
-            return Ok(RequestProgress { released: number(0), untouched: number(1), passed });
-        };
-        let passed = passed || !withdrawal.is_unsettled(self).await?;
-        Ok(RequestProgress {
-            released: number(0),
-            untouched: if passed { 0 } else { request.events },
-            passed,
-        })
-    }
+/// Reads the relay's progress, scanning only undelivered rows.
+pub async fn request_progress(admin: &Admin, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
+    let (sent, untouched) = match request.verb {
+        OperatorAction::Retry => (
+            format!("u.state = {Released}"),
+            format!("u.state in ({Parked}, {Scheduled}) and (u.command_id = any($2)) is not true"),
+        ),
+        OperatorAction::Discard => ("false".to_owned(), "true".to_owned()),
+        OperatorAction::Park => ("false".to_owned(), format!("u.state = {Released}")),
+    };
+    let statement = format!(
+        "{NAMED},
+         undelivered as ({OPEN})
+         select count(*) filter (where {sent}), count(*) filter (where {untouched}),
+           {}::text
+         from undelivered u",
+        request.source.confirmed_sql(&request.slot)
+    );
+    let rows = query_request(admin, "follow the request", request, &statement).await?;
+    let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;
+    let confirmed: Option<&str> = row.get(2);
+    let confirmed: Option<Lsn> = confirmed.and_then(|lsn| lsn.parse().ok());
+    let number = |column| row.get::<_, i64>(column).cast_unsigned();
+    let passed = confirmed.is_some_and(|lsn| lsn >= request.written_lsn);
+    let Some(withdrawal) = request.applied else {
+        return Ok(RequestProgress { released: number(0), untouched: number(1), passed });
+    };
+    let passed = passed || !withdrawal.is_unsettled(admin).await?;
+    Ok(RequestProgress { released: number(0), untouched: if passed { 0 } else { request.events }, passed })
+}
 
-    /// Counts the request's events by result.
-    pub async fn result_counts(&self, request: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
-        let statement = format!(
-            "{NAMED}
-             select json_build_object('state', e.state, 'ours', e.ours, 'reason', e.reason,
-               'events', count(*))::text
-             from (select q.state, (q.command_id = any($2)) is true as ours,
-                     case when q.state = {Parked} then q.reason end as reason
-                   from ({OPEN} union all {FINISHED}) q) e
-             group by e.state, e.ours, e.reason order by e.state, e.ours, e.reason"
-        );
-        let rows = self.query_request("count the request's results", request, &statement).await?;
-        rows.iter().map(|row| document(row, 0)).collect()
-    }
+/// Counts the request's events by result.
+pub async fn result_counts(admin: &Admin, request: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
+    let statement = format!(
+        "{NAMED}
+         select json_build_object('state', e.state, 'ours', e.ours, 'reason', e.reason,
+           'events', count(*))::text
+         from (select q.state, (q.command_id = any($2)) is true as ours,
+                 case when q.state = {Parked} then q.reason end as reason
+               from ({OPEN} union all {FINISHED}) q) e
+         group by e.state, e.ours, e.reason order by e.state, e.ours, e.reason"
+    );
+    let rows = query_request(admin, "count the request's results", request, &statement).await?;
+    rows.iter().map(|row| document(row, 0)).collect()
+}
 
-    /// Returns the results of up to `rows` events, starting with those that did not reach the requested
-    /// state.
-    pub async fn event_results(
-        &self,
-        request: &SubmittedRequest,
-        rows: u32,
-    ) -> Result<Vec<EventResult>, Error> {
-        let wanted = match request.verb {
-            OperatorAction::Retry => Delivered,
-            OperatorAction::Discard => Discarded,
-            OperatorAction::Park => Parked,
-        };
-        let statement = format!(
-            "{NAMED},
-             first as materialized (
-               select q.* from ({OPEN} union all {FINISHED}) q
-               order by q.state = {wanted}, q.commit_lsn, q.index limit {rows})
-             select {}, (s.command_id = any($2)) is true
-             from first s join postrider.quarantine q
-               on q.slot = $1 and (q.commit_lsn, q.index) = (s.commit_lsn, s.index)
-             order by s.state = {wanted}, s.commit_lsn, s.index",
-            event_json(Some(256))
-        );
-        let rows = self.query_request("read the request's results", request, &statement).await?;
-        rows.iter().map(|row| Ok(EventResult { event: document(row, 0)?, ours: row.get(1) })).collect()
-    }
+/// Returns the results of up to `rows` events, starting with those that did not reach the requested
+/// state.
+pub async fn event_results(
+    admin: &Admin,
+    request: &SubmittedRequest,
+    rows: u32,
+) -> Result<Vec<EventResult>, Error> {
+    let wanted = match request.verb {
+        OperatorAction::Retry => Delivered,
+        OperatorAction::Discard => Discarded,
+        OperatorAction::Park => Parked,
+    };
+    let statement = format!(
+        "{NAMED},
+         first as materialized (
+           select q.* from ({OPEN} union all {FINISHED}) q
+           order by q.state = {wanted}, q.commit_lsn, q.index limit {rows})
+         select {}, (s.command_id = any($2)) is true
+         from first s join postrider.quarantine q
+           on q.slot = $1 and (q.commit_lsn, q.index) = (s.commit_lsn, s.index)
+         order by s.state = {wanted}, s.commit_lsn, s.index",
+        event_json(Some(256))
+    );
+    let rows = query_request(admin, "read the request's results", request, &statement).await?;
+    rows.iter().map(|row| Ok(EventResult { event: document(row, 0)?, ours: row.get(1) })).collect()
+}
 
-    async fn query_request(
-        &self,
-        what: &str,
-        request: &SubmittedRequest,
-        statement: &str,
-    ) -> Result<Vec<tokio_postgres::Row>, Error> {
-        let parameters: [Parameter<'_>; 3] = [
-            (&request.slot, Type::TEXT),
-            (&request.commands, Type::INT8_ARRAY),
-            (&request.chosen_lsn, Type::PG_LSN),
-        ];
-        self.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
-    }
+async fn query_request(
+    admin: &Admin,
+    what: &str,
+    request: &SubmittedRequest,
+    statement: &str,
+) -> Result<Vec<tokio_postgres::Row>, Error> {
+    let parameters: [Parameter<'_>; 3] = [
+        (&request.slot, Type::TEXT),
+        (&request.commands, Type::INT8_ARRAY),
+        (&request.chosen_lsn, Type::PG_LSN),
+    ];
+    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
 }

@@ -7,16 +7,19 @@ use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::{IS_DECISION, UNDELIVERED, WITHOUT_MESSAGE};
 
 /// The numbers of events that a relay has stored and not sent.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct UnsentEvents {
+    /// The number of events that have failed.
     pub quarantined: u64,
+    /// The number of spilled events.
     pub waiting: u64,
+    /// The number of scheduled events.
     pub scheduled: u64,
 }
 
@@ -42,7 +45,7 @@ impl UnsentEvents {
 
     /// `rows` defines the common table expression `q` with the column `state`.
     async fn query(admin: &Admin, slot: &str, rows: &str) -> Result<Self, Error> {
-        if !admin.has_own_table("quarantine").await? {
+        if !preflight::has_own_table(admin, "quarantine").await? {
             return Ok(Self::default());
         }
         let statement = format!(

@@ -9,6 +9,8 @@ use super::requests::SubmittedRequest;
 use super::requests::decision::Withdrawal;
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::operator::quarantine_view::query_quarantine;
+use crate::operator::requests::submit_rows;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::position;
 use crate::sql::state::RowState::{Cancelled, Scheduled};
@@ -21,62 +23,55 @@ fn pending_rows(slot: &str, filter: &Filter) -> Condition {
     condition
 }
 
-impl Admin {
-    /// Returns the positions of the `rows` matching events that are due first.
-    #[doc(hidden)]
-    pub async fn scheduled_positions(
-        &self,
-        slot: &str,
-        filter: &Filter,
-        rows: u64,
-    ) -> Result<Vec<Position>, Error> {
-        let condition = pending_rows(slot, filter);
-        let statement = format!(
-            "select q.commit_lsn, q.index from postrider.quarantine q
-             where {} order by q.due_at, q.commit_lsn, q.index limit {}",
-            condition.text(),
-            i64::try_from(rows).unwrap_or(i64::MAX)
-        );
-        let found = self.query_quarantine(WHAT, &statement, &condition).await?;
-        found.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
-    }
+/// Returns the positions of the `rows` matching events that are due first.
+pub async fn scheduled_positions(
+    admin: &Admin,
+    slot: &str,
+    filter: &Filter,
+    rows: u64,
+) -> Result<Vec<Position>, Error> {
+    let condition = pending_rows(slot, filter);
+    let statement = format!(
+        "select q.commit_lsn, q.index from postrider.quarantine q
+         where {} order by q.due_at, q.commit_lsn, q.index limit {}",
+        condition.text(),
+        i64::try_from(rows).unwrap_or(i64::MAX)
+    );
+    let found = query_quarantine(admin, WHAT, &statement, &condition).await?;
+    found.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+}
 
-    /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
-    #[doc(hidden)]
-    pub async fn scheduled_events(
-        &self,
-        slot: &str,
-        positions: &[Position],
-    ) -> Result<Vec<(ParkedEvent, String)>, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.at_positions(positions);
-        let statement = format!(
-            r#"select {}, coalesce(to_char(q.due_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), q.due_at::text, '')
-               from postrider.quarantine q where {} and q.state = {Scheduled} order by q.due_at, q.commit_lsn, q.index"#,
-            event_json(Some(1024)),
-            condition.text()
-        );
-        let found = self.query_quarantine(WHAT, &statement, &condition).await?;
-        found.iter().map(|row| Ok((document(row, 0)?, row.get(1)))).collect()
-    }
+/// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
+pub async fn scheduled_events(
+    admin: &Admin,
+    slot: &str,
+    positions: &[Position],
+) -> Result<Vec<(ParkedEvent, String)>, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.at_positions(positions);
+    let statement = format!(
+        r#"select {}, coalesce(to_char(q.due_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'), q.due_at::text, '')
+           from postrider.quarantine q where {} and q.state = {Scheduled} order by q.due_at, q.commit_lsn, q.index"#,
+        event_json(Some(1024)),
+        condition.text()
+    );
+    let found = query_quarantine(admin, WHAT, &statement, &condition).await?;
+    found.iter().map(|row| Ok((document(row, 0)?, row.get(1)))).collect()
+}
 
-    /// Releases the matching events, so that the relay sends them at once.
-    #[doc(hidden)]
-    pub async fn send_scheduled(&self, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
-        self.submit_rows(slot, OperatorAction::Retry, filter, &pending()).await
-    }
+/// Releases the matching events, so that the relay sends them at once.
+pub async fn send_scheduled(admin: &Admin, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
+    submit_rows(admin, slot, OperatorAction::Retry, filter, &pending()).await
 }
 
 /// Returns the positions of some pending events: those that are due first, and those that were stored first.
-#[doc(hidden)]
 pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, Error> {
-    let rows =
-        admin.query_quarantine(WHAT, include_str!("scheduled/sample.sql"), &Condition::of_slot(slot)).await?;
+    let rows = query_quarantine(admin, WHAT, include_str!("scheduled/sample.sql"), &Condition::of_slot(slot))
+        .await?;
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
 }
 
 /// The result of [`Cancellation::run`].
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Cancellation {
     /// The number of matching events.
@@ -85,6 +80,7 @@ pub struct Cancellation {
     pub cancelled: u64,
     /// The cancelled events that were already due, so that a running relay may have read them.
     pub due: Vec<Position>,
+    /// The decision, whose result the caller can wait for.
     pub withdrawal: Withdrawal,
 }
 
@@ -103,7 +99,7 @@ impl Cancellation {
              select count(*), {cancelled}, now() from chosen",
             condition.text()
         );
-        let rows = admin.query_quarantine("cancel the events", &statement, &condition).await?;
+        let rows = query_quarantine(admin, "cancel the events", &statement, &condition).await?;
         let [events, cancelled] = [0, 1].map(|column| rows[0].get::<_, i64>(column).cast_unsigned());
         if !dry_run && !has_function && cancelled < events {
             SchemaLevel::TIMERS.require(admin).await?;
@@ -118,7 +114,7 @@ impl Cancellation {
                or q.command_id in (select id from postrider.command where requested_at = {changed_at}))",
             condition.text()
         );
-        let due = admin.query_quarantine("cancel the events", &statement, &condition).await?;
+        let due = query_quarantine(admin, "cancel the events", &statement, &condition).await?;
         let due = due.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)?;
         Ok(Self { events, cancelled, due, withdrawal })
     }

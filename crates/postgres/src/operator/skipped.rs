@@ -13,7 +13,6 @@ use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::literal;
 
 /// Rows that the relay will never send.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Skipped<'a> {
     /// All rows that exist now.

@@ -13,6 +13,7 @@ use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 
+use crate::operator::quarantine_view::query_quarantine;
 use crate::sql::position::position;
 use crate::sql::quote::{literal, text_array};
 use crate::sql::state::RowState::{Cancelled, Scheduled};
@@ -29,22 +30,28 @@ const IS_CANCELLED_LATE: &str = "(
   select bool_and(c.at >= q.due_at) from postrider.cancellation c where c.outbox_id = q.outbox_id and not c.reused) is true";
 
 /// A row of the quarantine table.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each field is an independent fact about the row")]
 pub struct StoredEvent {
     /// The state is `cancelled` as soon as a cancellation applies.
     pub event: ParkedEvent,
+    /// The id of the event's outbox row.
     pub outbox_id: Option<String>,
+    /// The hash of the event's aggregate.
     pub aggregate: Option<AggregateHash>,
+    /// Whether the row is a copy that a replay made.
     pub is_replay: bool,
+    /// Whether `erase` has removed the row's data.
     pub is_erased: bool,
     /// The application's cancellation came after the due time, so the event may have been sent before it was stored again.
     pub is_cancelled_late: bool,
+    /// Whether the event has messages for additional routes.
     pub has_more_messages: bool,
     /// The column `cause`.
     pub cause: Option<String>,
+    /// The commit time, in microseconds since the Unix epoch.
     pub committed_us: Option<i64>,
+    /// The due time, in microseconds since the Unix epoch.
     pub due_us: Option<i64>,
 }
 
@@ -79,88 +86,81 @@ impl EventFilter {
     }
 }
 
-impl Admin {
-    /// Returns the last `limit` rows of the slot that meet an SQL condition, in commit order.
-    pub(crate) async fn stored_events(
-        &self,
-        slot: &str,
-        term: &str,
-        limit: u32,
-    ) -> Result<Vec<StoredEvent>, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.require(term);
-        self.read_stored(&condition, limit).await
-    }
+/// Returns the last `limit` rows of the slot that meet an SQL condition, in commit order.
+pub(crate) async fn stored_events(
+    admin: &Admin,
+    slot: &str,
+    term: &str,
+    limit: u32,
+) -> Result<Vec<StoredEvent>, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.require(term);
+    read_stored(admin, &condition, limit).await
+}
 
-    /// Returns the rows at these positions.
-    #[doc(hidden)]
-    pub async fn stored_events_at(
-        &self,
-        slot: &str,
-        positions: &[Position],
-    ) -> Result<Vec<StoredEvent>, Error> {
-        let mut condition = Condition::of_slot(slot);
-        condition.at_positions(positions);
-        self.read_stored(&condition, u32::MAX).await
-    }
+/// Returns the rows at these positions.
+pub async fn stored_events_at(
+    admin: &Admin,
+    slot: &str,
+    positions: &[Position],
+) -> Result<Vec<StoredEvent>, Error> {
+    let mut condition = Condition::of_slot(slot);
+    condition.at_positions(positions);
+    read_stored(admin, &condition, u32::MAX).await
+}
 
-    /// Returns the positions of the rows that a retry would send: those that match, and the rest of their aggregates.
-    #[doc(hidden)]
-    pub async fn retried_positions(&self, slot: &str, filter: &Filter) -> Result<Vec<Position>, Error> {
-        let mut condition = Condition::of(slot, filter);
-        condition.in_states(UNDELIVERED);
-        let slot = condition.add(slot.to_owned(), Type::TEXT);
-        let statement = format!(
-            "with chosen as materialized (
-               select q.commit_lsn, q.index, q.scope, q.aggregate_key from postrider.quarantine q where {})
-             select commit_lsn, index from chosen
-             union
-             select q.commit_lsn, q.index from postrider.quarantine q
-             where q.slot = {slot} and q.state in {UNDELIVERED} and q.scope = 'key'
-               and (q.aggregate_key in (select aggregate_key from chosen where scope = 'key')) is true
-             order by 1, 2",
-            condition.text()
-        );
-        let rows = self.query_quarantine("list the quarantine", &statement, &condition).await?;
-        rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
-    }
+/// Returns the positions of the rows that a retry would send: those that match, and the rest of their aggregates.
+pub async fn retried_positions(admin: &Admin, slot: &str, filter: &Filter) -> Result<Vec<Position>, Error> {
+    let mut condition = Condition::of(slot, filter);
+    condition.in_states(UNDELIVERED);
+    let slot = condition.add(slot.to_owned(), Type::TEXT);
+    let statement = format!(
+        "with chosen as materialized (
+           select q.commit_lsn, q.index, q.scope, q.aggregate_key from postrider.quarantine q where {})
+         select commit_lsn, index from chosen
+         union
+         select q.commit_lsn, q.index from postrider.quarantine q
+         where q.slot = {slot} and q.state in {UNDELIVERED} and q.scope = 'key'
+           and (q.aggregate_key in (select aggregate_key from chosen where scope = 'key')) is true
+         order by 1, 2",
+        condition.text()
+    );
+    let rows = query_quarantine(admin, "list the quarantine", &statement, &condition).await?;
+    rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+}
 
-    async fn read_stored(&self, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
-        let statement = format!(
-            "select {}, q.state = {Scheduled} and {EVENT_OR_REPLAY_CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
-               {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}, {IS_CANCELLED_LATE} as is_cancelled_late
-             from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
-            event_json(Some(1024)),
-            unix_us("q.committed_at"),
-            unix_us("q.due_at"),
-            condition.text()
-        );
-        let read = |row: &Row| {
-            let mut event: ParkedEvent = document(row, 0)?;
-            if row.get(1) {
-                Cancelled.as_str().clone_into(&mut event.state);
-            }
-            Ok(StoredEvent {
-                event,
-                outbox_id: row.get(2),
-                aggregate: row
-                    .get::<_, Option<&[u8]>>(3)
-                    .and_then(|key| key.try_into().ok())
-                    .map(AggregateHash),
-                is_replay: row.get(4),
-                is_erased: row.get(9),
-                is_cancelled_late: row.get("is_cancelled_late"),
-                has_more_messages: row.get(5),
-                cause: row.get(6),
-                committed_us: row.get(7),
-                due_us: row.get(8),
-            })
-        };
-        self.query_quarantine("search the quarantine", &statement, condition)
-            .await?
-            .iter()
-            .rev()
-            .map(read)
-            .collect()
-    }
+async fn read_stored(admin: &Admin, condition: &Condition, limit: u32) -> Result<Vec<StoredEvent>, Error> {
+    let statement = format!(
+        "select {}, q.state = {Scheduled} and {EVENT_OR_REPLAY_CANCELLED}, coalesce(q.outbox_id, q.message_id), q.aggregate_key,
+           {IS_REPLAY}, q.further is not null, q.cause, {}, {}, {IS_ERASED}, {IS_CANCELLED_LATE} as is_cancelled_late
+         from postrider.quarantine q where {} order by q.commit_lsn desc, q.index desc limit {limit}",
+        event_json(Some(1024)),
+        unix_us("q.committed_at"),
+        unix_us("q.due_at"),
+        condition.text()
+    );
+    let read = |row: &Row| {
+        let mut event: ParkedEvent = document(row, 0)?;
+        if row.get(1) {
+            Cancelled.as_str().clone_into(&mut event.state);
+        }
+        Ok(StoredEvent {
+            event,
+            outbox_id: row.get(2),
+            aggregate: row.get::<_, Option<&[u8]>>(3).and_then(|key| key.try_into().ok()).map(AggregateHash),
+            is_replay: row.get(4),
+            is_erased: row.get(9),
+            is_cancelled_late: row.get("is_cancelled_late"),
+            has_more_messages: row.get(5),
+            cause: row.get(6),
+            committed_us: row.get(7),
+            due_us: row.get(8),
+        })
+    };
+    query_quarantine(admin, "search the quarantine", &statement, condition)
+        .await?
+        .iter()
+        .rev()
+        .map(read)
+        .collect()
 }

@@ -6,12 +6,14 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::operator::replay::with_select_grants;
 use crate::preflight::untrusted_code::Access;
 use crate::quarantine::looks_like_due_time;
 use crate::source::backfill::frames;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::quoted;
 use crate::sql::target::TableName;
+use crate::{preflight, source};
 
 /// The columns of a table that replication sends, and optionally some of its rows.
 #[derive(Clone, Debug)]
@@ -94,52 +96,48 @@ select format_type(a.atttypid, a.atttypmod), t.typcategory in ('S', 'E'), a.attn
 from pg_attribute a join pg_type t on t.oid = a.atttypid
 where a.attrelid = $1::oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = '' order by a.attnum";
 
-impl Admin {
-    /// Reads a table's definition from the catalog, which needs no privilege on the table.
-    pub async fn describe_table(&self, name: &TableName) -> Result<TableSample, Error> {
-        let outbox = self.describe_outbox(name, &Columns::default()).await?.ok_or_else(|| {
-            let why =
-                "check the name; as in SQL, upper-case letters need double quotes: '\"OutboxMessages\"'";
-            FatalProblem::no_table(name, why)
-        })?;
-        let details =
-            self.query("inspect the table", Operation::Operate, DETAILS, &[&outbox.oid.to_string()]).await?;
-        let columns = outbox.columns.iter().zip(details).map(|(column, row)| TableColumn {
-            name: column.name.clone(),
-            type_name: row.get(0),
-            class: if row.get(1) { TypeClass::Text } else { TypeClass::of(column.type_id) },
-            not_null: row.get(2),
-            is_key: row.get(3),
-        });
-        Ok(TableSample { columns: columns.collect(), outbox, rows: Vec::new() })
-    }
+/// Reads a table's definition from the catalog, which needs no privilege on the table.
+pub async fn describe_table(admin: &Admin, name: &TableName) -> Result<TableSample, Error> {
+    let outbox = source::describe_outbox(admin, name, &Columns::default()).await?.ok_or_else(|| {
+        let why = "check the name; as in SQL, upper-case letters need double quotes: '\"OutboxMessages\"'";
+        FatalProblem::no_table(name, why)
+    })?;
+    let details =
+        admin.query("inspect the table", Operation::Operate, DETAILS, &[&outbox.oid.to_string()]).await?;
+    let columns = outbox.columns.iter().zip(details).map(|(column, row)| TableColumn {
+        name: column.name.clone(),
+        type_name: row.get(0),
+        class: if row.get(1) { TypeClass::Text } else { TypeClass::of(column.type_id) },
+        not_null: row.get(2),
+        is_key: row.get(3),
+    });
+    Ok(TableSample { columns: columns.collect(), outbox, rows: Vec::new() })
+}
 
-    /// Reads the `limit` most recently written rows into `table`. This scans the table.
-    pub async fn read_recent_rows(&self, table: &mut TableSample, limit: u32) -> Result<(), Error> {
-        self.read_rows(table, &format!("order by age(o.xmin), o.ctid desc limit {limit}")).await
-    }
+/// Reads the `limit` most recently written rows into `table`. This scans the table.
+pub async fn read_recent_rows(admin: &Admin, table: &mut TableSample, limit: u32) -> Result<(), Error> {
+    read_rows(admin, table, &format!("order by age(o.xmin), o.ctid desc limit {limit}")).await
+}
 
-    /// Reads some rows from the last pages of the table, which are usually recent, without scanning it.
-    #[doc(hidden)]
-    pub async fn read_last_rows(&self, table: &mut TableSample) -> Result<(), Error> {
-        let pages =
-            format!("pg_relation_size({}::oid) / current_setting('block_size')::bigint", table.outbox.oid);
-        let is_late = format!("o.ctid >= (select format('(%s,0)', greatest({pages} - 2, 0))::tid)");
-        self.read_rows(table, &format!("where {is_late} limit 50")).await
-    }
+/// Reads some rows from the last pages of the table, which are usually recent, without scanning it.
+pub async fn read_last_rows(admin: &Admin, table: &mut TableSample) -> Result<(), Error> {
+    let pages =
+        format!("pg_relation_size({}::oid) / current_setting('block_size')::bigint", table.outbox.oid);
+    let is_late = format!("o.ctid >= (select format('(%s,0)', greatest({pages} - 2, 0))::tid)");
+    read_rows(admin, table, &format!("where {is_late} limit 50")).await
+}
 
-    /// Reads the rows `o` that the SQL `clauses` select.
-    async fn read_rows(&self, table: &mut TableSample, clauses: &str) -> Result<(), Error> {
-        let (what, outbox) = ("read recent rows", &table.outbox);
-        self.require_trusted_code(&outbox.name, Access::Select).await?;
-        let (cells, from) = (outbox.bytes(self.0.encoding), outbox.from());
-        let statement = format!("select {cells} from (select * from {from} o {clauses}) o");
-        self.create_helper_functions(what, &statement).await?;
-        let rows = self.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-        let rows = rows.map_err(|error| self.with_select_grants(error, std::slice::from_ref(outbox)))?;
-        table.rows = rows.iter().rev().map(|row| row.get(0)).collect();
-        Ok(())
-    }
+/// Reads the rows `o` that the SQL `clauses` select.
+async fn read_rows(admin: &Admin, table: &mut TableSample, clauses: &str) -> Result<(), Error> {
+    let (what, outbox) = ("read recent rows", &table.outbox);
+    preflight::require_trusted_code(admin, &outbox.name, Access::Select).await?;
+    let (cells, from) = (outbox.bytes(admin.0.encoding), outbox.from());
+    let statement = format!("select {cells} from (select * from {from} o {clauses}) o");
+    source::create_helper_functions(admin, what, &statement).await?;
+    let rows = admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
+    let rows = rows.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(outbox)))?;
+    table.rows = rows.iter().rev().map(|row| row.get(0)).collect();
+    Ok(())
 }
 
 impl TableSample {
@@ -149,9 +147,9 @@ impl TableSample {
     pub async fn read_latest_rows(&mut self, admin: &Admin, time: &str, limit: u32) -> Result<(), Error> {
         let (has_index, oid) = (include_str!("table_sample/has_time_index.sql"), self.outbox.oid.to_string());
         if !admin.exists("inspect the table", Operation::Operate, has_index, &[&oid, time]).await? {
-            return admin.read_recent_rows(self, limit).await;
+            return read_recent_rows(admin, self, limit).await;
         }
-        admin.read_rows(self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await
+        read_rows(admin, self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await
     }
 
     /// Finds a column by its exact name.

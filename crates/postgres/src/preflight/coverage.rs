@@ -176,36 +176,38 @@ impl Coverage {
     }
 }
 
-impl Admin {
-    /// Records everything since the last checkpoint as a gap of all tables, if the slot's row satisfies the SQL
-    /// `condition`.
-    pub(crate) async fn record_slot_gap(&self, slot: &str, condition: &str) -> Result<(), Error> {
-        let statement = format!(
-            "update postrider.relay set gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()
-             where slot = $1 and {condition}"
-        );
-        self.execute("record the gap", Operation::Relay, &statement, slot).await.map(drop)
-    }
+/// Records everything since the last checkpoint as a gap of all tables, if the slot's row satisfies the SQL
+/// `condition`.
+pub(crate) async fn record_slot_gap(admin: &Admin, slot: &str, condition: &str) -> Result<(), Error> {
+    let statement = format!(
+        "update postrider.relay set gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()
+         where slot = $1 and {condition}"
+    );
+    admin.execute("record the gap", Operation::Relay, &statement, slot).await.map(drop)
+}
 
-    /// Checks coverage. Returns `None` if the slot is not recorded. Requires `sql/coverage.sql`.
-    pub(crate) async fn coverage(&self, target: &RelayTarget, mode: Mode) -> Result<Option<Coverage>, Error> {
-        self.coverage_json(target, mode).await?.as_deref().map(parse).transpose()
-    }
+/// Checks coverage. Returns `None` if the slot is not recorded. Requires `sql/coverage.sql`.
+pub(crate) async fn coverage(
+    admin: &Admin,
+    target: &RelayTarget,
+    mode: Mode,
+) -> Result<Option<Coverage>, Error> {
+    coverage_json(admin, target, mode).await?.as_deref().map(parse).transpose()
+}
 
-    async fn coverage_json(&self, target: &RelayTarget, mode: Mode) -> Result<Option<String>, Error> {
-        let what = "check the coverage of the outbox";
-        let mode = match mode {
-            Mode::Read => "read",
-            Mode::Record => "record",
-            Mode::Stream => "stream",
-        };
-        let statement = format!("select postrider.check_coverage($1, {}, $2, $3)::text", table_array(target));
-        let parameters = [target.slot(), mode, target.publication()];
-        // A relay and a command can record the same change concurrently. The later one fails and must compare again.
-        let rows =
-            self.retry_on_rollback(|| self.query(what, Operation::Relay, &statement, &parameters)).await?;
-        Ok(rows.first().and_then(|row| row.get(0)))
-    }
+async fn coverage_json(admin: &Admin, target: &RelayTarget, mode: Mode) -> Result<Option<String>, Error> {
+    let what = "check the coverage of the outbox";
+    let mode = match mode {
+        Mode::Read => "read",
+        Mode::Record => "record",
+        Mode::Stream => "stream",
+    };
+    let statement = format!("select postrider.check_coverage($1, {}, $2, $3)::text", table_array(target));
+    let parameters = [target.slot(), mode, target.publication()];
+    // A relay and a command can record the same change concurrently. The later one fails and must compare again.
+    let rows =
+        admin.retry_on_rollback(|| admin.query(what, Operation::Relay, &statement, &parameters)).await?;
+    Ok(rows.first().and_then(|row| row.get(0)))
 }
 
 fn parse(json: &str) -> Result<Coverage, Error> {

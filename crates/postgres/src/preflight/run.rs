@@ -10,247 +10,258 @@ use super::relay_row;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Condition, Error, Reason};
+use crate::preflight::coverage;
 use crate::preflight::coverage::Mode;
+use crate::preflight::coverage::cache::cached_coverage;
 use crate::preflight::coverage::poller::PollerFacts;
-use crate::preflight::source_kind::Source;
+use crate::preflight::restore::renumber_restored_rows;
+use crate::preflight::source_kind;
+use crate::preflight::source_kind::{Source, require_source};
 use crate::sql::position::lsn;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
-impl Admin {
-    /// Reads the state of the server, slot, publication and tables and checks their coverage. Writes nothing.
-    pub async fn inspect(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let mut inspection = self.inspect_catalog(target).await?;
-        if inspection.has_coverage && inspection.record.is_some() {
-            // The version does not show a new table that takes a missing name.
-            let all_exist = inspection.tables.iter().all(|table| table.exists);
-            let version = inspection.coverage_version.as_deref().filter(|_| all_exist);
-            let coverage = self.cached_coverage(target, version).await?;
-            // The problem may have appeared between the two queries, and the catalog is needed to explain it.
-            if coverage.as_ref().is_some_and(|coverage| coverage.check().is_err()) {
-                inspection = self.inspect_catalog(target).await?;
-            }
-            inspection.coverage = coverage;
-            self.inspect_poller(target, &mut inspection).await?;
+/// Reads the state of the server, slot, publication and tables and checks their coverage. Writes nothing.
+pub async fn inspect(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
+    let mut inspection = inspect_catalog(admin, target).await?;
+    if inspection.has_coverage && inspection.record.is_some() {
+        // The version does not show a new table that takes a missing name.
+        let all_exist = inspection.tables.iter().all(|table| table.exists);
+        let version = inspection.coverage_version.as_deref().filter(|_| all_exist);
+        let coverage = cached_coverage(admin, target, version).await?;
+        // The problem may have appeared between the two queries, and the catalog is needed to explain it.
+        if coverage.as_ref().is_some_and(|coverage| coverage.check().is_err()) {
+            inspection = inspect_catalog(admin, target).await?;
         }
-        Ok(inspection)
+        inspection.coverage = coverage;
+        inspect_poller(admin, target, &mut inspection).await?;
     }
+    Ok(inspection)
+}
 
-    /// If the relay polls, replaces the facts about the slot and publication with those of the polling source.
-    async fn inspect_poller(&self, target: &RelayTarget, inspection: &mut Inspection) -> Result<(), Error> {
-        let polling = inspection.coverage.as_mut().filter(|coverage| coverage.source == Source::Polling);
-        let Some(coverage) = polling else {
-            return Ok(());
-        };
-        let what = "inspect the polling source";
-        let statement = "select postrider.polling_status($1)::text";
-        let rows = self.query(what, Operation::Poll, statement, &[target.slot()]).await?;
-        let json = rows.first().and_then(|row| row.get(0));
-        let json = json.ok_or_else(|| {
-            Error::outage(what, "the relay has no row in postrider.poller; run postrider init")
-        })?;
-        let mut poller: Box<PollerFacts> =
-            serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
-        poller.has_slot = inspection.slot.take().is_some_and(|slot| slot.is_ours(&inspection.database));
-        inspection.publication = None;
-        if let Some(checkpoint) = &mut inspection.mark {
-            checkpoint.wal_lsn = poller.end;
-        }
-        coverage.poller = Some(poller);
-        Ok(())
+/// If the relay polls, replaces the facts about the slot and publication with those of the polling source.
+async fn inspect_poller(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &mut Inspection,
+) -> Result<(), Error> {
+    let polling = inspection.coverage.as_mut().filter(|coverage| coverage.source == Source::Polling);
+    let Some(coverage) = polling else {
+        return Ok(());
+    };
+    let what = "inspect the polling source";
+    let statement = "select postrider.polling_status($1)::text";
+    let rows = admin.query(what, Operation::Poll, statement, &[target.slot()]).await?;
+    let json = rows.first().and_then(|row| row.get(0));
+    let json = json
+        .ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller; run postrider init"))?;
+    let mut poller: Box<PollerFacts> =
+        serde_json::from_str(json).map_err(|error| Error::outage(what, error))?;
+    poller.has_slot = inspection.slot.take().is_some_and(|slot| slot.is_ours(&inspection.database));
+    inspection.publication = None;
+    if let Some(checkpoint) = &mut inspection.mark {
+        checkpoint.wal_lsn = poller.end;
     }
+    coverage.poller = Some(poller);
+    Ok(())
+}
 
-    /// The counterpart of [`Self::check`] for the polling source. The relay that has the lease also records gaps and
-    /// checkpoints.
-    pub async fn check_polling(&self, target: &RelayTarget, has_lease: bool) -> Result<Inspection, Error> {
-        let mut inspection = self.inspect(target).await?;
-        inspection.require_source(target.slot(), Source::Polling)?;
-        if has_lease {
-            self.record_coverage(target, &mut inspection, Mode::Stream).await?;
-        }
-        // A trigger stays with its table, so a rename does not stop delivery.
-        let renamed = inspection.renamed_target(target).filter(|_| has_lease);
-        let result = match (&inspection.coverage, inspection.poller(), renamed) {
-            (Some(coverage), Some(poller), Some(_)) => coverage.check().and(poller.check_sequence()),
-            _ => inspection.check(target),
-        };
-        if let Err(problem) = result.and(inspection.check_privileges()) {
-            self.require_source(target.slot(), Source::Polling).await?;
-            return Err(problem.into());
-        }
-        if has_lease {
-            self.record_checkpoint(target, &inspection, false).await?;
-        }
-        Ok(inspection)
+/// The counterpart of [`check()`] for the polling source. The relay that has the lease also records gaps and
+/// checkpoints.
+pub async fn check_polling(
+    admin: &Admin,
+    target: &RelayTarget,
+    has_lease: bool,
+) -> Result<Inspection, Error> {
+    let mut inspection = inspect(admin, target).await?;
+    inspection.require_source(target.slot(), Source::Polling)?;
+    if has_lease {
+        record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
     }
-
-    pub(crate) async fn inspect_catalog(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let had_acknowledgements = self.has_acknowledgements();
-        let inspection = self.inspect_known_schema(target).await?;
-        if self.has_acknowledgements() == had_acknowledgements {
-            return Ok(inspection);
-        }
-        // The schema has changed, so the stored position has to be read from another place.
-        Box::pin(self.inspect_known_schema(target)).await
+    // A trigger stays with its table, so a rename does not stop delivery.
+    let renamed = inspection.renamed_target(target).filter(|_| has_lease);
+    let result = match (&inspection.coverage, inspection.poller(), renamed) {
+        (Some(coverage), Some(poller), Some(_)) => coverage.check().and(poller.check_sequence()),
+        _ => inspection.check(target),
+    };
+    if let Err(problem) = result.and(inspection.check_privileges()) {
+        require_source(admin, target.slot(), Source::Polling).await?;
+        return Err(problem.into());
     }
-
-    async fn inspect_known_schema(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        match self.inspect_prepared(target).await {
-            // If `postrider.relay` is missing, everything else can still be reported.
-            Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-                let text = inspect::statement(self, false, "null", target);
-                self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await
-            }
-            result => result,
-        }
+    if has_lease {
+        record_checkpoint(admin, target, &inspection, false).await?;
     }
+    Ok(inspection)
+}
 
-    /// Runs [`Self::inspect`], [`Inspection::check`] and [`Inspection::check_privileges`], and records new gaps.
-    ///
-    /// A relay calls this before it connects (`walsender` is `None`) and periodically afterwards, with the pid
-    /// of its walsender, which must still hold the slot.
-    pub async fn check(&self, target: &RelayTarget, walsender: Option<i32>) -> Result<Inspection, Error> {
-        let mut inspection = self.inspect(target).await?;
-        if inspection.in_recovery {
-            return Err(Error::Outage(format!("{} is a standby now", self.endpoint())));
-        }
-        inspection.require_source(target.slot(), Source::Wal)?;
-        let holder = inspection.slot_holder();
-        // Record first, so that the gap is stored even if its cause stops the relay.
-        if walsender.is_some() && holder == walsender {
-            self.record_coverage(target, &mut inspection, Mode::Stream).await?;
-        }
-        match &inspection.coverage {
-            // An open session follows its tables by OID, so only their coverage matters.
-            Some(coverage) if walsender.is_some() && inspection.renamed_target(target).is_some() => {
-                coverage.check()?;
-            }
-            _ => {
-                if let Err(problem) = inspection.check(target) {
-                    // A switch to polling may have dropped the slot during the inspection.
-                    self.require_source(target.slot(), Source::Wal).await?;
-                    return Err(problem.into());
-                }
-            }
-        }
-        inspection.check_privileges()?;
-        if holder.is_none() || inspection.coverage.as_ref().is_some_and(|coverage| !coverage.recorded) {
-            self.record_coverage(target, &mut inspection, Mode::Record).await?;
-        }
-        if let Some(ours) = walsender {
-            if holder != Some(ours) {
-                let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-                return Err(Error::with_condition(Condition::SessionOver, format!("the slot is {state}")));
-            }
-            if relay_row::should_record_count(&inspection) {
-                let what = "record the transactions decoded";
-                self.execute(what, Operation::Relay, &relay_row::counted(), target.slot()).await?;
-            }
-            self.record_checkpoint(target, &inspection, false).await?;
-        }
-        Ok(inspection)
+pub(crate) async fn inspect_catalog(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
+    let had_acknowledgements = admin.has_acknowledgements();
+    let inspection = inspect_known_schema(admin, target).await?;
+    if admin.has_acknowledgements() == had_acknowledgements {
+        return Ok(inspection);
     }
+    // The schema has changed, so the stored position has to be read from another place.
+    Box::pin(inspect_known_schema(admin, target)).await
+}
 
-    /// Records the target's slot in `postrider.relay`. See [`relay_row::WRITE`].
-    pub(crate) async fn record_slot(&self, operation: Operation, target: &RelayTarget) -> Result<(), Error> {
-        let names = [target.slot(), target.publication()];
-        self.renumber_restored_rows(target.slot()).await?;
-        self.query("record the slot", operation, relay_row::WRITE, &names).await.map(drop)
+async fn inspect_known_schema(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
+    match inspect_prepared(admin, target).await {
+        // If `postrider.relay` is missing, everything else can still be reported.
+        Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
+            let text = inspect::statement(admin, false, "null", target);
+            query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await
+        }
+        result => result,
     }
+}
 
-    /// Stores the coverage if it has changed, and updates `inspection`.
-    pub(crate) async fn record_coverage(
-        &self,
-        target: &RelayTarget,
-        inspection: &mut Inspection,
-        mode: Mode,
-    ) -> Result<(), Error> {
-        if inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
-            let poller = inspection.coverage.take().and_then(|coverage| coverage.poller);
-            inspection.coverage = self.coverage(target, mode).await?;
-            if let Some(coverage) = &mut inspection.coverage {
-                coverage.poller = poller;
+/// Runs [`inspect()`], [`Inspection::check`] and [`Inspection::check_privileges`], and records new gaps.
+///
+/// A relay calls this before it connects (`walsender` is `None`) and periodically afterwards, with the pid
+/// of its walsender, which must still hold the slot.
+pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) -> Result<Inspection, Error> {
+    let mut inspection = inspect(admin, target).await?;
+    if inspection.in_recovery {
+        return Err(Error::Outage(format!("{} is a standby now", admin.endpoint())));
+    }
+    inspection.require_source(target.slot(), Source::Wal)?;
+    let holder = inspection.slot_holder();
+    // Record first, so that the gap is stored even if its cause stops the relay.
+    if walsender.is_some() && holder == walsender {
+        record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
+    }
+    match &inspection.coverage {
+        // An open session follows its tables by OID, so only their coverage matters.
+        Some(coverage) if walsender.is_some() && inspection.renamed_target(target).is_some() => {
+            coverage.check()?;
+        }
+        _ => {
+            if let Err(problem) = inspection.check(target) {
+                // A switch to polling may have dropped the slot during the inspection.
+                require_source(admin, target.slot(), Source::Wal).await?;
+                return Err(problem.into());
             }
         }
-        Ok(())
     }
+    inspection.check_privileges()?;
+    if holder.is_none() || inspection.coverage.as_ref().is_some_and(|coverage| !coverage.recorded) {
+        record_coverage(admin, target, &mut inspection, Mode::Record).await?;
+    }
+    if let Some(ours) = walsender {
+        if holder != Some(ours) {
+            let state = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
+            return Err(Error::with_condition(Condition::SessionOver, format!("the slot is {state}")));
+        }
+        if relay_row::should_record_count(&inspection) {
+            let what = "record the transactions decoded";
+            admin.execute(what, Operation::Relay, &relay_row::counted(), target.slot()).await?;
+        }
+        record_checkpoint(admin, target, &inspection, false).await?;
+    }
+    Ok(inspection)
+}
 
-    /// Stores a checkpoint if one is due. `last` marks the final check before shutdown.
-    pub(crate) async fn record_checkpoint(
-        &self,
-        target: &RelayTarget,
-        inspection: &Inspection,
-        last: bool,
-    ) -> Result<(), Error> {
-        let confirmed = inspection.source().confirmed();
-        let row = inspection.record.as_ref().filter(|row| row.marks);
-        let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
-        if inspection.is_beyond_limit() {
-            return Ok(());
-        }
-        let due =
-            self.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
-        let Some(checkpoint) = due else { return Ok(()) };
-        let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
-        let statement = relay_row::checkpoint(self, row.delivered_lsn.and(Some(confirmed)));
-        // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
-        if self.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
-            self.0.checkpoints.retry(checkpoint);
-        }
-        Ok(())
-    }
+/// Records the target's slot in `postrider.relay`. See [`relay_row::WRITE`].
+pub(crate) async fn record_slot(
+    admin: &Admin,
+    operation: Operation,
+    target: &RelayTarget,
+) -> Result<(), Error> {
+    let names = [target.slot(), target.publication()];
+    renumber_restored_rows(admin, target.slot()).await?;
+    admin.query("record the slot", operation, relay_row::WRITE, &names).await.map(drop)
+}
 
-    async fn inspect_prepared(&self, target: &RelayTarget) -> Result<Inspection, Error> {
-        let text = inspect::statement(self, true, &relay_row::acknowledged(self), target);
-        if self.0.client.pooled {
-            return self.query_inspection(target, self.0.client.query_typed_one(&text, &[])).await;
+/// Stores the coverage if it has changed, and updates `inspection`.
+pub(crate) async fn record_coverage(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &mut Inspection,
+    mode: Mode,
+) -> Result<(), Error> {
+    if inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
+        let poller = inspection.coverage.take().and_then(|coverage| coverage.poller);
+        inspection.coverage = coverage::coverage(admin, target, mode).await?;
+        if let Some(coverage) = &mut inspection.coverage {
+            coverage.poller = poller;
         }
-        let mut prepared = self.0.inspect.lock().await;
-        let statement = match &*prepared {
-            Some((cached, statement)) if *cached == text => statement.clone(),
-            _ => {
-                let prepare = self.0.client.raw.prepare(&text);
-                let statement =
-                    self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, prepare).await?;
-                prepared.insert((text, statement)).1.clone()
-            }
-        };
-        drop(prepared);
-        self.query_inspection(target, self.0.client.raw.query_one(&statement, &[])).await
     }
+    Ok(())
+}
 
-    async fn query_inspection(
-        &self,
-        target: &RelayTarget,
-        query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
-    ) -> Result<Inspection, Error> {
-        let row = self.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
-        let invalid = |e| Error::outage("inspect: read the server's answer", e);
-        let mut inspection: Inspection = serde_json::from_str(row.get(0)).map_err(invalid)?;
-        let stored: Stored = serde_json::from_str(row.get(0)).map_err(invalid)?;
-        self.0.has_acknowledgements.store(stored.has_acknowledgements, Ordering::Relaxed);
-        let position = inspection.slot_position();
-        if let Some(record) = &mut inspection.record
-            && let Some(acknowledged) = stored.record.and_then(|record| record.stored_lsn)
-        {
-            record.delivered_lsn = Some(acknowledged);
-            if record.watermark.is_none() && position > Some(acknowledged) {
-                record.watermark = Some(acknowledged);
-            }
-        }
-        if inspection.is_beyond_limit() {
-            // The row was read before the slot, so a relay may have stored and acknowledged a position in between.
-            let slot = literal(target.slot());
-            let limit =
-                format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit(self));
-            let limit = self.position(&limit).await?;
-            if let Some(record) = inspection.record.as_mut().filter(|_| limit.is_none() || position <= limit)
-            {
-                record.watermark = None;
-            }
-        }
-        Ok(inspection)
+/// Stores a checkpoint if one is due. `last` marks the final check before shutdown.
+pub(crate) async fn record_checkpoint(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    last: bool,
+) -> Result<(), Error> {
+    let confirmed = inspection.source().confirmed();
+    let row = inspection.record.as_ref().filter(|row| row.marks);
+    let Some((confirmed, row)) = confirmed.zip(row) else { return Ok(()) };
+    if inspection.is_beyond_limit() {
+        return Ok(());
     }
+    let due =
+        admin.0.checkpoints.due(confirmed, row.confirmed_xid.as_deref(), inspection.mark.as_ref(), last);
+    let Some(checkpoint) = due else { return Ok(()) };
+    let parameters = [target.slot(), &checkpoint.xid, &checkpoint.at];
+    let statement = relay_row::checkpoint(admin, row.delivered_lsn.and(Some(confirmed)));
+    // Each write to the quarantine locks the relay's row, so under load most attempts store nothing.
+    if admin.execute_with("record a checkpoint", Operation::Relay, &statement, &parameters).await? == 0 {
+        admin.0.checkpoints.retry(checkpoint);
+    }
+    Ok(())
+}
+
+async fn inspect_prepared(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
+    let text = inspect::statement(admin, true, &relay_row::acknowledged(admin), target);
+    if admin.0.client.pooled {
+        return query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await;
+    }
+    let mut prepared = admin.0.inspect.lock().await;
+    let statement = match &*prepared {
+        Some((cached, statement)) if *cached == text => statement.clone(),
+        _ => {
+            let prepare = admin.0.client.raw.prepare(&text);
+            let statement = admin.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, prepare).await?;
+            prepared.insert((text, statement)).1.clone()
+        }
+    };
+    drop(prepared);
+    query_inspection(admin, target, admin.0.client.raw.query_one(&statement, &[])).await
+}
+
+async fn query_inspection(
+    admin: &Admin,
+    target: &RelayTarget,
+    query: impl Future<Output = Result<tokio_postgres::Row, tokio_postgres::Error>>,
+) -> Result<Inspection, Error> {
+    let row = admin.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, query).await?;
+    let invalid = |e| Error::outage("inspect: read the server's answer", e);
+    let mut inspection: Inspection = serde_json::from_str(row.get(0)).map_err(invalid)?;
+    let stored: Stored = serde_json::from_str(row.get(0)).map_err(invalid)?;
+    admin.0.has_acknowledgements.store(stored.has_acknowledgements, Ordering::Relaxed);
+    let position = inspection.slot_position();
+    if let Some(record) = &mut inspection.record
+        && let Some(acknowledged) = stored.record.and_then(|record| record.stored_lsn)
+    {
+        record.delivered_lsn = Some(acknowledged);
+        if record.watermark.is_none() && position > Some(acknowledged) {
+            record.watermark = Some(acknowledged);
+        }
+    }
+    if inspection.is_beyond_limit() {
+        // The row was read before the slot, so a relay may have stored and acknowledged a position in between.
+        let slot = literal(target.slot());
+        let limit =
+            format!("(select {} from postrider.relay r where slot = {slot})", relay_row::limit(admin));
+        let limit = source_kind::position(admin, &limit).await?;
+        if let Some(record) = inspection.record.as_mut().filter(|_| limit.is_none() || position <= limit) {
+            record.watermark = None;
+        }
+    }
+    Ok(inspection)
 }
 
 /// The part of the inspection's result that [`Inspection`] has no field for; see [`relay_row::acknowledged`].

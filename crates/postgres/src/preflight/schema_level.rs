@@ -51,10 +51,7 @@ impl SchemaLevel {
     }
 }
 
-impl Admin {
-    /// Fails unless the schema has the objects for waiting and scheduled events.
-    #[doc(hidden)]
-    pub async fn require_current_schema(&self) -> Result<(), Error> {
-        SchemaLevel::SCHEDULING.require(self).await
-    }
+/// Fails unless the schema has the objects for waiting and scheduled events.
+pub async fn require_current_schema(admin: &Admin) -> Result<(), Error> {
+    SchemaLevel::SCHEDULING.require(admin).await
 }

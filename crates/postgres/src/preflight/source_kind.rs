@@ -7,6 +7,7 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::own_tables::check_own_tables;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
@@ -73,114 +74,112 @@ impl FatalProblem {
     }
 }
 
-impl Admin {
-    /// Reads the recorded source. It is the WAL if nothing is recorded. Fails if the tables of polling are unusable.
-    pub async fn source(&self, slot: &str) -> Result<Source, Error> {
-        let source = self.source_for(Operation::Relay, slot).await?;
-        if source == Source::Polling {
-            self.check_own_tables().await?;
-        }
-        Ok(source)
+/// Reads the recorded source. It is the WAL if nothing is recorded. Fails if the tables of polling are unusable.
+pub async fn source(admin: &Admin, slot: &str) -> Result<Source, Error> {
+    let source = source_for(admin, Operation::Relay, slot).await?;
+    if source == Source::Polling {
+        check_own_tables(admin).await?;
     }
+    Ok(source)
+}
 
-    /// Like [`Self::source`]. `operation` decides which grant a privilege error suggests.
-    pub(crate) async fn source_for(&self, operation: Operation, slot: &str) -> Result<Source, Error> {
-        if !self.has_polling_schema().await? || !self.has_own_table("relay").await? {
-            return Ok(Source::Wal);
-        }
-        let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
-        let rows = self.query("read the relay's source", operation, statement, &[slot]).await?;
-        Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
+/// Like [`source()`]. `operation` decides which grant a privilege error suggests.
+pub(crate) async fn source_for(admin: &Admin, operation: Operation, slot: &str) -> Result<Source, Error> {
+    if !has_polling_schema(admin).await? || !has_own_table(admin, "relay").await? {
+        return Ok(Source::Wal);
     }
+    let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
+    let rows = admin.query("read the relay's source", operation, statement, &[slot]).await?;
+    Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
+}
 
-    /// Whether the database has polling triggers for `slot`. A schema-only dump has them without recording a source.
-    pub async fn has_polling_triggers(&self, slot: &str) -> Result<bool, Error> {
-        let statement = "select from postrider.capture_triggers($1)";
-        Ok(self.has_polling_schema().await?
-            && self.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
+/// Whether the database has polling triggers for `slot`. A schema-only dump has them without recording a source.
+pub async fn has_polling_triggers(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    let statement = "select from postrider.capture_triggers($1)";
+    Ok(has_polling_schema(admin).await?
+        && admin.exists("look for triggers", Operation::Relay, statement, &[slot]).await?)
+}
+
+/// Whether the polling functions are installed, even if a table has been dropped. This needs no privilege.
+pub(crate) async fn has_polling_schema(admin: &Admin) -> Result<bool, Error> {
+    let statement = "select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
+        where n.nspname = 'postrider' and p.proname = 'capture_triggers'";
+    admin.exists("read the relay's source", Operation::Relay, statement, &[]).await
+}
+
+/// Reads only the catalog, so it needs no privilege.
+pub(crate) async fn has_own_table(admin: &Admin, name: &str) -> Result<bool, Error> {
+    admin.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &[name]).await
+}
+
+/// Fails unless `expected` is the recorded source and this connection can read it.
+pub async fn require_source(admin: &Admin, slot: &str, expected: Source) -> Result<(), Error> {
+    match source(admin, slot).await? {
+        found if found != expected => Err(found.unexpected(slot)),
+        Source::Wal => require_direct_connection(admin).await,
+        Source::Polling => Ok(()),
     }
+}
 
-    /// Whether the polling functions are installed, even if a table has been dropped. This needs no privilege.
-    pub(crate) async fn has_polling_schema(&self) -> Result<bool, Error> {
-        let statement = "select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
-            where n.nspname = 'postrider' and p.proname = 'capture_triggers'";
-        self.exists("read the relay's source", Operation::Relay, statement, &[]).await
+/// Fails if the connection goes through a pooler, which cannot stream a slot.
+pub(crate) async fn require_direct_connection(admin: &Admin) -> Result<(), Error> {
+    let what = format!("connect to {} as {}", admin.endpoint(), admin.0.server.user);
+    if admin.0.server.pooler_detected() {
+        return Err(sqlstate::pooler(&what).into());
     }
-
-    /// Reads only the catalog, so it needs no privilege.
-    pub(crate) async fn has_own_table(&self, name: &str) -> Result<bool, Error> {
-        self.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &[name]).await
+    if is_behind_pgpool(admin).await? {
+        return Err(sqlstate::named_pooler(&what, "Pgpool-II").into());
     }
+    Ok(())
+}
 
-    /// Fails unless `expected` is the recorded source and this connection can read it.
-    pub async fn require_source(&self, slot: &str, expected: Source) -> Result<(), Error> {
-        match self.source(slot).await? {
-            found if found != expected => Err(found.unexpected(slot)),
-            Source::Wal => self.require_direct_connection().await,
-            Source::Polling => Ok(()),
-        }
+/// Pgpool-II accepts a replication connection, but then passes nothing on and keeps the slot occupied. It shows
+/// itself only by answering a command that PostgreSQL logs as an error. That command is therefore sent once per
+/// process, and only if the server has another address than the one that was dialed.
+async fn is_behind_pgpool(admin: &Admin) -> Result<bool, Error> {
+    const WHAT: &str = "look for Pgpool-II";
+    let (known, client) = (&admin.0.server.is_pgpool, &admin.0.client);
+    if known.get().is_some() || client.is_in_transaction() {
+        return Ok(known.get() == Some(&true));
     }
-
-    /// Fails if the connection goes through a pooler, which cannot stream a slot.
-    pub(crate) async fn require_direct_connection(&self) -> Result<(), Error> {
-        let what = format!("connect to {} as {}", self.endpoint(), self.0.server.user);
-        if self.0.server.pooler_detected() {
-            return Err(sqlstate::pooler(&what).into());
-        }
-        if self.is_behind_pgpool().await? {
-            return Err(sqlstate::named_pooler(&what, "Pgpool-II").into());
-        }
-        Ok(())
-    }
-
-    /// Pgpool-II accepts a replication connection, but then passes nothing on and keeps the slot occupied. It shows
-    /// itself only by answering a command that PostgreSQL logs as an error. That command is therefore sent once per
-    /// process, and only if the server has another address than the one that was dialed.
-    async fn is_behind_pgpool(&self) -> Result<bool, Error> {
-        const WHAT: &str = "look for Pgpool-II";
-        let (known, client) = (&self.0.server.is_pgpool, &self.0.client);
-        if known.get().is_some() || client.is_in_transaction() {
-            return Ok(known.get() == Some(&true));
-        }
-        let (address, port) = match &self.0.endpoint {
-            Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port()),
-            Endpoint::Unix { port, .. } => (String::new(), *port),
+    let (address, port) = match &admin.0.endpoint {
+        Endpoint::Tcp { address, .. } => (address.ip().to_string(), address.port()),
+        Endpoint::Unix { port, .. } => (String::new(), *port),
+    };
+    let is_direct =
+        "select where coalesce(host(inet_server_addr()), '') = $1 and current_setting('port') = $2";
+    let is_pgpool = !admin.exists(WHAT, Operation::Relay, is_direct, &[&address, &port.to_string()]).await?
+        && {
+            let show = client.raw.batch_execute("show pool_version /* Postrider looks for Pgpool-II */");
+            admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, show).await.is_ok()
         };
-        let is_direct =
-            "select where coalesce(host(inet_server_addr()), '') = $1 and current_setting('port') = $2";
-        let is_pgpool =
-            !self.exists(WHAT, Operation::Relay, is_direct, &[&address, &port.to_string()]).await? && {
-                let show = client.raw.batch_execute("show pool_version /* Postrider looks for Pgpool-II */");
-                self.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, show).await.is_ok()
-            };
-        Ok(*known.get_or_init(|| is_pgpool))
-    }
+    Ok(*known.get_or_init(|| is_pgpool))
+}
 
-    /// The acknowledged position, or `None` if the slot does not exist.
-    pub async fn confirmed(&self, target: &RelayTarget) -> Result<Option<Lsn>, Error> {
-        self.position(&self.source(target.slot()).await?.confirmed_sql(target.slot())).await
-    }
+/// The acknowledged position, or `None` if the slot does not exist.
+pub async fn confirmed(admin: &Admin, target: &RelayTarget) -> Result<Option<Lsn>, Error> {
+    position(admin, &source(admin, target.slot()).await?.confirmed_sql(target.slot())).await
+}
 
-    /// A position that the relay reaches once it has delivered or quarantined all events committed so far.
-    pub async fn source_end(&self, slot: &str) -> Result<Lsn, Error> {
-        self.end_of(self.source_for(Operation::Operate, slot).await?, slot).await
-    }
+/// A position that the relay reaches once it has delivered or quarantined all events committed so far.
+pub async fn source_end(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
+    end_of(admin, source_for(admin, Operation::Operate, slot).await?, slot).await
+}
 
-    /// The current WAL insert position.
-    pub async fn wal_end(&self) -> Result<Lsn, Error> {
-        self.end_of(Source::Wal, "").await
-    }
+/// The current WAL insert position.
+pub(crate) async fn wal_end(admin: &Admin) -> Result<Lsn, Error> {
+    end_of(admin, Source::Wal, "").await
+}
 
-    pub(crate) async fn end_of(&self, source: Source, slot: &str) -> Result<Lsn, Error> {
-        let end = self.position(&source.end_sql(slot)).await?;
-        end.ok_or_else(|| Error::Outage("read the last position: no result".to_owned()))
-    }
+pub(crate) async fn end_of(admin: &Admin, source: Source, slot: &str) -> Result<Lsn, Error> {
+    let end = position(admin, &source.end_sql(slot)).await?;
+    end.ok_or_else(|| Error::Outage("read the last position: no result".to_owned()))
+}
 
-    /// Evaluates an SQL expression of type `pg_lsn`.
-    pub(crate) async fn position(&self, expression: &str) -> Result<Option<Lsn>, Error> {
-        let rows = self
-            .query("read a position", Operation::Operate, &format!("select {expression}::text"), &[])
-            .await?;
-        Ok(rows.first().and_then(|row| row.get::<_, Option<&str>>(0)?.parse().ok()))
-    }
+/// Evaluates an SQL expression of type `pg_lsn`.
+pub(crate) async fn position(admin: &Admin, expression: &str) -> Result<Option<Lsn>, Error> {
+    let rows = admin
+        .query("read a position", Operation::Operate, &format!("select {expression}::text"), &[])
+        .await?;
+    Ok(rows.first().and_then(|row| row.get::<_, Option<&str>>(0)?.parse().ok()))
 }

@@ -116,14 +116,11 @@ impl StandbyFacts {
     }
 }
 
-impl Admin {
-    /// Reads only [`Inspection::standbys`](crate::Inspection::standbys).
-    #[doc(hidden)]
-    pub async fn standbys(&self) -> Result<StandbyFacts, Error> {
-        const WHAT: &str = "inspect the standbys";
-        let rows = self.query(WHAT, Operation::Relay, &format!("select {STANDBYS}::text"), &[]).await?;
-        serde_json::from_str(rows[0].get(0)).map_err(|error| Error::outage(WHAT, error))
-    }
+/// Reads only [`Inspection::standbys`](crate::Inspection::standbys).
+pub async fn standbys(admin: &Admin) -> Result<StandbyFacts, Error> {
+    const WHAT: &str = "inspect the standbys";
+    let rows = admin.query(WHAT, Operation::Relay, &format!("select {STANDBYS}::text"), &[]).await?;
+    serde_json::from_str(rows[0].get(0)).map_err(|error| Error::outage(WHAT, error))
 }
 
 /// Splits a value of `synchronous_standby_names` into the number of required standbys and their names. The server has

@@ -17,6 +17,7 @@ use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 use crate::sql::target::RelayTarget;
 use crate::sql::text::{Sql, sql};
+use crate::{preflight, source};
 
 /// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
 /// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
@@ -63,171 +64,174 @@ pub(crate) struct Passed {
     pub(super) held_by: Vec<String>,
 }
 
-impl Admin {
-    /// Notes the current transaction id and waits briefly for the running relays to pass it.
-    ///
-    /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
-    pub async fn delivered_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        self.passed_xid(target, false).await
-    }
+/// Notes the current transaction id and waits briefly for the running relays to pass it.
+///
+/// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
+pub async fn delivered_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+    passed_xid(admin, target, false).await
+}
 
-    async fn passed_xid(&self, target: &RelayTarget, is_for_own_slot: bool) -> Result<DeliveredXid, Error> {
-        let inspection = self.inspect(target).await?;
-        inspection.check(target)?;
-        inspection.check_backfill_done(target)?;
-        if !inspection.has_coverage {
-            inspection.check_no_gap(target)?;
-        }
-        if !self.0.logical {
-            // There are no slots to wait for.
-            let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
-            return Ok(DeliveredXid {
-                xid,
-                lsn: Lsn(u64::MAX),
-                has_coverage: true,
-                is_for_marking: false,
-                is_for_own_slot,
-            });
-        }
-        let now = self.query(WHAT, Operation::Relay, NOW, &[]).await?;
-        let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
-        let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
-        self.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        let slot = if is_for_own_slot { target.slot() } else { "" };
-        while Instant::now() < deadline && self.exists(WHAT, Operation::Relay, BEHIND, &[&end, slot]).await? {
-            tokio::time::sleep(CATCH_UP_POLL).await;
-        }
-        Ok(DeliveredXid {
+async fn passed_xid(
+    admin: &Admin,
+    target: &RelayTarget,
+    is_for_own_slot: bool,
+) -> Result<DeliveredXid, Error> {
+    let inspection = preflight::inspect(admin, target).await?;
+    inspection.check(target)?;
+    inspection.check_backfill_done(target)?;
+    if !inspection.has_coverage {
+        inspection.check_no_gap(target)?;
+    }
+    if !admin.0.logical {
+        // There are no slots to wait for.
+        let xid = inspection.mark.and_then(|checkpoint| checkpoint.xid.parse().ok()).unwrap_or(0);
+        return Ok(DeliveredXid {
             xid,
-            lsn,
-            has_coverage: inspection.has_coverage,
+            lsn: Lsn(u64::MAX),
+            has_coverage: true,
             is_for_marking: false,
             is_for_own_slot,
-        })
+        });
     }
+    let now = admin.query(WHAT, Operation::Relay, NOW, &[]).await?;
+    let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
+    let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
+    admin.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let slot = if is_for_own_slot { target.slot() } else { "" };
+    while Instant::now() < deadline && admin.exists(WHAT, Operation::Relay, BEHIND, &[&end, slot]).await? {
+        tokio::time::sleep(CATCH_UP_POLL).await;
+    }
+    Ok(DeliveredXid {
+        xid,
+        lsn,
+        has_coverage: inspection.has_coverage,
+        is_for_marking: false,
+        is_for_own_slot,
+    })
+}
 
-    /// Like [`Self::delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
-    /// captured, but they are not published yet.
-    pub(super) async fn published_xid(&self, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-        self.wait_for_poller(target, self.delivered_xid(target).await?, CATCH_UP_TIMEOUT).await
-    }
+/// Like [`delivered_xid()`], but also waits for a polling relay. Its rows may be deleted as soon as they are
+/// captured, but they are not published yet.
+pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+    wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
+}
 
-    /// Like [`Self::published_xid`], but for the target's relay alone, which need not be running.
-    pub(crate) async fn own_published_xid(
-        &self,
-        target: &RelayTarget,
-        is_active: bool,
-    ) -> Result<DeliveredXid, Error> {
-        let limit = if is_active { CATCH_UP_TIMEOUT } else { Duration::ZERO };
-        self.wait_for_poller(target, self.passed_xid(target, true).await?, limit).await
-    }
+/// Like [`published_xid()`], but for the target's relay alone, which need not be running.
+pub(crate) async fn own_published_xid(
+    admin: &Admin,
+    target: &RelayTarget,
+    is_active: bool,
+) -> Result<DeliveredXid, Error> {
+    let limit = if is_active { CATCH_UP_TIMEOUT } else { Duration::ZERO };
+    wait_for_poller(admin, target, passed_xid(admin, target, true).await?, limit).await
+}
 
-    async fn wait_for_poller(
-        &self,
-        target: &RelayTarget,
-        point: DeliveredXid,
-        limit: Duration,
-    ) -> Result<DeliveredXid, Error> {
-        let point = DeliveredXid { is_for_marking: true, ..point };
-        if self.source(target.slot()).await? == Source::Wal {
-            return Ok(point);
-        }
-        let (end, deadline) = (self.end_of(Source::Polling, target.slot()).await?, Instant::now() + limit);
-        while self.confirmed(target).await? < Some(end) {
-            if Instant::now() >= deadline {
-                let checkpoint =
-                    self.inspect(target).await?.record.and_then(|row| row.confirmed_xid?.parse().ok());
-                return Ok(DeliveredXid { xid: point.xid.min(checkpoint.unwrap_or(0)), ..point });
-            }
-            tokio::time::sleep(CATCH_UP_POLL).await;
-        }
-        Ok(point)
+async fn wait_for_poller(
+    admin: &Admin,
+    target: &RelayTarget,
+    point: DeliveredXid,
+    limit: Duration,
+) -> Result<DeliveredXid, Error> {
+    let point = DeliveredXid { is_for_marking: true, ..point };
+    if preflight::source(admin, target.slot()).await? == Source::Wal {
+        return Ok(point);
     }
+    let (end, deadline) =
+        (preflight::end_of(admin, Source::Polling, target.slot()).await?, Instant::now() + limit);
+    while preflight::confirmed(admin, target).await? < Some(end) {
+        if Instant::now() >= deadline {
+            let checkpoint = preflight::inspect(admin, target)
+                .await?
+                .record
+                .and_then(|row| row.confirmed_xid?.parse().ok());
+            return Ok(DeliveredXid { xid: point.xid.min(checkpoint.unwrap_or(0)), ..point });
+        }
+        tokio::time::sleep(CATCH_UP_POLL).await;
+    }
+    Ok(point)
+}
 
-    /// Finds the rows that are behind every relay and outside every gap. A partition that appears after this
-    /// call matches no row.
-    pub(crate) async fn passed_rows(
-        &self,
-        target: &RelayTarget,
-        outbox: &Outbox,
-        point: DeliveredXid,
-    ) -> Result<Passed, Error> {
-        let (DeliveredXid { xid, lsn, has_coverage, .. }, table) = (point, outbox.oid);
-        let tree =
-            format!("(select relid::oid from pg_partition_tree({table}::oid) union select {table}::oid)");
-        let statement = if has_coverage {
-            let tables = table_array(target);
-            format!(
-                "select * from postrider.delivered_below($1, {tables}, {xid}, '{lsn}') where relation in {tree}"
-            )
-        } else {
-            // Until `init` upgrades the schema, only the position of this relay's slot is known.
-            format!(
-                "select $1, t.relid, greatest(0, {}, case when s.confirmed_flush_lsn >= '{lsn}' then {xid} end), null
-                 from pg_replication_slots s, {tree} t where s.slot_name = $1 and s.wal_status <> 'lost'",
-                full_xid("s.catalog_xmin")
-            )
-        };
-        let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
-        for row in self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
-            if point.is_for_own_slot && row.get::<_, &str>(0) != target.slot() {
-                continue;
-            }
-            let limit = limits.entry(row.get(1)).or_insert(xid);
-            *limit = row.get::<_, i64>(2).min(*limit);
-            holds.extend(row.get::<_, Option<String>>(3).map(|held| (row.get::<_, String>(0), held)));
+/// Finds the rows that are behind every relay and outside every gap. A partition that appears after this
+/// call matches no row.
+pub(crate) async fn passed_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    point: DeliveredXid,
+) -> Result<Passed, Error> {
+    let (DeliveredXid { xid, lsn, has_coverage, .. }, table) = (point, outbox.oid);
+    let tree = format!("(select relid::oid from pg_partition_tree({table}::oid) union select {table}::oid)");
+    let statement = if has_coverage {
+        let tables = table_array(target);
+        format!(
+            "select * from postrider.delivered_below($1, {tables}, {xid}, '{lsn}') where relation in {tree}"
+        )
+    } else {
+        // Until `init` upgrades the schema, only the position of this relay's slot is known.
+        format!(
+            "select $1, t.relid, greatest(0, {}, case when s.confirmed_flush_lsn >= '{lsn}' then {xid} end), null
+             from pg_replication_slots s, {tree} t where s.slot_name = $1 and s.wal_status <> 'lost'",
+            full_xid("s.catalog_xmin")
+        )
+    };
+    let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
+    for row in admin.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
+        if point.is_for_own_slot && row.get::<_, &str>(0) != target.slot() {
+            continue;
         }
-        let mut held_by = BTreeSet::new();
-        for (slot, held) in holds {
-            held_by.insert(explain(self.source(&slot).await?, &slot, &held));
-        }
-        let cases: Vec<String> =
-            limits.iter().map(|(oid, limit)| format!("when {oid} then nullif({limit}, 0)")).collect();
-        let condition = if cases.is_empty() {
-            "false".to_owned()
-        } else {
-            format!("({} < case o.tableoid::bigint {} end) is true", full_xid("o.xmin"), cases.join(" "))
-        };
-        Ok(Passed { condition, held_by: held_by.into_iter().collect() })
+        let limit = limits.entry(row.get(1)).or_insert(xid);
+        *limit = row.get::<_, i64>(2).min(*limit);
+        holds.extend(row.get::<_, Option<String>>(3).map(|held| (row.get::<_, String>(0), held)));
     }
+    let mut held_by = BTreeSet::new();
+    for (slot, held) in holds {
+        held_by.insert(explain(preflight::source(admin, &slot).await?, &slot, &held));
+    }
+    let cases: Vec<String> =
+        limits.iter().map(|(oid, limit)| format!("when {oid} then nullif({limit}, 0)")).collect();
+    let condition = if cases.is_empty() {
+        "false".to_owned()
+    } else {
+        format!("({} < case o.tableoid::bigint {} end) is true", full_xid("o.xmin"), cases.join(" "))
+    };
+    Ok(Passed { condition, held_by: held_by.into_iter().collect() })
+}
 
-    /// An SQL condition that holds if the event of the row `o` may be undelivered in any relay's quarantine.
-    ///
-    /// Rows are matched by id. If the table has none, or an earlier release quarantined the event without
-    /// storing it, all rows of the event's aggregate match.
-    pub(super) async fn quarantined_rows(
-        &self,
-        outbox: &Outbox,
-        point: DeliveredXid,
-    ) -> Result<String, Error> {
-        let what = "read the quarantine";
-        let scheduled =
-            if point.is_for_marking { format!(" or q.state = {Scheduled}") } else { String::new() };
-        let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
-        let id = outbox.part(Role::Id);
-        let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
-        let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
-        let exist =
-            format!("select exists (select {undelivered}), exists (select {undelivered} and {unidentified})");
-        let exist = self.query(what, Operation::Relay, &exist, &[]).await?;
-        let exists = |column: usize| exist.first().is_some_and(|row| row.get(column));
-        let mut terms = vec!["false".to_owned()];
-        if let Some(id) = id.filter(|_| exists(0)) {
-            terms.push(format!("exists (select {undelivered} and {stored_id} = format('%s', {id}))"));
-        }
-        if exists(1) {
-            terms.push(format!(
-                "coalesce(({})::text || '/' || ({})::text, '') in (
-                   select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {undelivered} and {unidentified})",
-                outbox.part_value(Role::AggregateType),
-                outbox.part_value(Role::AggregateId)
-            ));
-        }
-        let condition = terms.join(" or ");
-        self.create_helper_functions(what, &condition).await?;
-        Ok(condition)
+/// An SQL condition that holds if the event of the row `o` may be undelivered in any relay's quarantine.
+///
+/// Rows are matched by id. If the table has none, or an earlier release quarantined the event without
+/// storing it, all rows of the event's aggregate match.
+pub(super) async fn quarantined_rows(
+    admin: &Admin,
+    outbox: &Outbox,
+    point: DeliveredXid,
+) -> Result<String, Error> {
+    let what = "read the quarantine";
+    let scheduled = if point.is_for_marking { format!(" or q.state = {Scheduled}") } else { String::new() };
+    let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
+    let id = outbox.part(Role::Id);
+    let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
+    let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
+    let exist =
+        format!("select exists (select {undelivered}), exists (select {undelivered} and {unidentified})");
+    let exist = admin.query(what, Operation::Relay, &exist, &[]).await?;
+    let exists = |column: usize| exist.first().is_some_and(|row| row.get(column));
+    let mut terms = vec!["false".to_owned()];
+    if let Some(id) = id.filter(|_| exists(0)) {
+        terms.push(format!("exists (select {undelivered} and {stored_id} = format('%s', {id}))"));
     }
+    if exists(1) {
+        terms.push(format!(
+            "coalesce(({})::text || '/' || ({})::text, '') in (
+               select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {undelivered} and {unidentified})",
+            outbox.part_value(Role::AggregateType),
+            outbox.part_value(Role::AggregateId)
+        ));
+    }
+    let condition = terms.join(" or ");
+    source::create_helper_functions(admin, what, &condition).await?;
+    Ok(condition)
 }
 
 /// Explains the `held` column of `postrider.delivered_below`.

@@ -36,25 +36,23 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3600);
 const BY_INDEX: &str = "set local enable_seqscan = off; set local enable_bitmapscan = off;
     set local enable_sort = off; set local enable_incremental_sort = off";
 
-impl Admin {
-    /// Counts the rows that would be pruned.
-    pub async fn inbox_prunable(&self, rows: &Prunable) -> Result<u64, Error> {
-        let statement = if rows.failed {
-            include_str!("inbox/count_failed.sql")
-        } else {
-            include_str!("inbox/count_completed.sql")
-        };
-        let age = rows.age();
-        let parameters: [Parameter<'_>; 2] = [(&rows.consumer, Type::TEXT), (&age, Type::TEXT)];
-        let counted =
-            query_by_index(self, "count inbox rows", Operation::ReadInbox, statement, &parameters).await?;
-        Ok(counted[0].get::<_, i64>("rows").cast_unsigned())
-    }
+/// Counts the rows that would be pruned.
+pub async fn inbox_prunable(admin: &Admin, rows: &Prunable) -> Result<u64, Error> {
+    let statement = if rows.failed {
+        include_str!("inbox/count_failed.sql")
+    } else {
+        include_str!("inbox/count_completed.sql")
+    };
+    let age = rows.age();
+    let parameters: [Parameter<'_>; 2] = [(&rows.consumer, Type::TEXT), (&age, Type::TEXT)];
+    let counted =
+        query_by_index(admin, "count inbox rows", Operation::ReadInbox, statement, &parameters).await?;
+    Ok(counted[0].get::<_, i64>("rows").cast_unsigned())
+}
 
-    /// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
-    pub async fn inbox_prune(&self, rows: &Prunable) -> Result<u64, Error> {
-        delete_batch(self, rows, &mut None).await
-    }
+/// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
+pub(crate) async fn inbox_prune(admin: &Admin, rows: &Prunable) -> Result<u64, Error> {
+    delete_batch(admin, rows, &mut None).await
 }
 
 impl Prunable {
@@ -64,7 +62,6 @@ impl Prunable {
 }
 
 /// Deletes all selected rows, and returns their number. `on_progress` gets the number so far after each batch.
-#[doc(hidden)]
 pub async fn prune_inbox(
     admin: &Admin,
     rows: &Prunable,

@@ -13,101 +13,101 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::untrusted_code::Access;
+use crate::prune::delivered::{passed_rows, published_xid, quarantined_rows};
+use crate::prune::outbox::retry_while_locked;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
 
 const WHAT: &str = "fill outbox.published_at";
 
 /// Each batch is its own transaction, so that row locks are short.
 const FETCH_BATCH: &str = "fetch 1000 from unmarked";
 
-impl Admin {
-    /// Marks the delivered rows that match `filter`, and returns their number. Use a dedicated connection, and
-    /// discard it after an error.
-    pub async fn mark_published(
-        &self,
-        target: &RelayTarget,
-        filter: Option<&RowFilter>,
-    ) -> Result<u64, Error> {
-        let Some(setting) = target.published_at() else { return Ok(0) };
-        self.set(WHAT, SETTINGS).await?;
-        let mut marked = 0;
-        for outbox in self.outboxes(target, target.mapping()).await? {
-            let column = PublishedColumn::find(&outbox, setting)?;
-            self.require_trusted_code(&outbox.name, Access::Update).await?;
-            let (table, role) = (&outbox.name, quoted(&self.0.server.user));
-            marked += self.mark_table(target, &outbox, &column, filter).await.map_err(|error| {
-                error.if_denied_on(&[&table.schema, &table.table], |problem| {
-                    problem.why = format!("role {role} must be able to read and update the outbox");
-                    problem.cure = vec![
-                        format!("grant usage on schema {} to {role}", quoted(&table.schema)),
-                        format!("grant select, update on {table} to {role}"),
-                    ];
-                })
-            })?;
-        }
-        Ok(marked)
+/// Marks the delivered rows that match `filter`, and returns their number. Use a dedicated connection, and
+/// discard it after an error.
+pub async fn mark_published(
+    admin: &Admin,
+    target: &RelayTarget,
+    filter: Option<&RowFilter>,
+) -> Result<u64, Error> {
+    let Some(setting) = target.published_at() else { return Ok(0) };
+    admin.set(WHAT, SETTINGS).await?;
+    let mut marked = 0;
+    for outbox in source::outboxes(admin, target, target.mapping()).await? {
+        let column = PublishedColumn::find(&outbox, setting)?;
+        preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
+        let (table, role) = (&outbox.name, quoted(&admin.0.server.user));
+        marked += mark_table(admin, target, &outbox, &column, filter).await.map_err(|error| {
+            error.if_denied_on(&[&table.schema, &table.table], |problem| {
+                problem.why = format!("role {role} must be able to read and update the outbox");
+                problem.cure = vec![
+                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                    format!("grant select, update on {table} to {role}"),
+                ];
+            })
+        })?;
     }
+    Ok(marked)
+}
 
-    async fn mark_table(
-        &self,
-        target: &RelayTarget,
-        outbox: &Outbox,
-        column: &PublishedColumn,
-        filter: Option<&RowFilter>,
-    ) -> Result<u64, Error> {
-        let unmarked = format!("from {} o where {}", outbox.from(), column.is_unmarked);
-        // `delivered_xid` writes WAL, which an idle outbox should not cause.
-        if self.retry_while_locked(WHAT, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
-            return Ok(0);
+async fn mark_table(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    column: &PublishedColumn,
+    filter: Option<&RowFilter>,
+) -> Result<u64, Error> {
+    let unmarked = format!("from {} o where {}", outbox.from(), column.is_unmarked);
+    // `delivered_xid` writes WAL, which an idle outbox should not cause.
+    if retry_while_locked(admin, WHAT, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
+        return Ok(0);
+    }
+    let delivered = published_xid(admin, target).await?;
+    // Check again, because the wait for the relays can take seconds.
+    preflight::require_trusted_code(admin, &outbox.name, Access::Update)
+        .await
+        .map_err(|error| Error::outage(WHAT, error))?;
+    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
+    let quarantined = quarantined_rows(admin, outbox, delivered).await?;
+    let mut inputs = outbox.clone();
+    inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
+    let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+    let declare = format!(
+        "declare unmarked cursor with hold for
+         select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
+        inputs.bytes(admin.0.encoding)
+    );
+    // Through a pooler, the cursor is only usable inside one transaction.
+    let pooled = admin.0.client.pooled;
+    if pooled {
+        admin.begin(WHAT).await?;
+    }
+    source::create_helper_functions(admin, WHAT, &declare).await?;
+    retry_while_locked(admin, WHAT, &declare, &[]).await?;
+    let update = update_statement(outbox, column, &passed);
+    let mut marked = 0;
+    loop {
+        let rows = retry_while_locked(admin, WHAT, FETCH_BATCH, &[]).await?;
+        if rows.is_empty() {
+            admin.batch(WHAT, Operation::Relay, "close unmarked").await?;
+            if pooled {
+                admin.end(WHAT, "commit").await?;
+            }
+            return Ok(marked);
         }
-        let delivered = self.published_xid(target).await?;
-        // Check again, because the wait for the relays can take seconds.
-        self.require_trusted_code(&outbox.name, Access::Update)
-            .await
-            .map_err(|error| Error::outage(WHAT, error))?;
-        let passed = self.passed_rows(target, outbox, delivered).await?.condition;
-        let quarantined = self.quarantined_rows(outbox, delivered).await?;
-        let mut inputs = outbox.clone();
-        inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
-        let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
-        let declare = format!(
-            "declare unmarked cursor with hold for
-             select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
-            inputs.bytes(self.0.encoding)
-        );
-        // Through a pooler, the cursor is only usable inside one transaction.
-        let pooled = self.0.client.pooled;
-        if pooled {
-            self.begin(WHAT).await?;
+        let mut by_partition = BTreeMap::<u32, Vec<&str>>::new();
+        for row in &rows {
+            if filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>(2))) {
+                by_partition.entry(row.get(0)).or_default().push(row.get(1));
+            }
         }
-        self.create_helper_functions(WHAT, &declare).await?;
-        self.retry_while_locked(WHAT, &declare, &[]).await?;
-        let update = update_statement(outbox, column, &passed);
-        let mut marked = 0;
-        loop {
-            let rows = self.retry_while_locked(WHAT, FETCH_BATCH, &[]).await?;
-            if rows.is_empty() {
-                self.batch(WHAT, Operation::Relay, "close unmarked").await?;
-                if pooled {
-                    self.end(WHAT, "commit").await?;
-                }
-                return Ok(marked);
-            }
-            let mut by_partition = BTreeMap::<u32, Vec<&str>>::new();
-            for row in &rows {
-                if filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>(2))) {
-                    by_partition.entry(row.get(0)).or_default().push(row.get(1));
-                }
-            }
-            for (partition, ctids) in by_partition {
-                let updated = self
-                    .retry_while_locked(WHAT, &update, &[&partition.to_string(), &ctids.join(" ")])
-                    .await?;
-                marked += count_marks(&updated);
-            }
+        for (partition, ctids) in by_partition {
+            let updated =
+                retry_while_locked(admin, WHAT, &update, &[&partition.to_string(), &ctids.join(" ")]).await?;
+            marked += count_marks(&updated);
         }
     }
 }

@@ -17,8 +17,11 @@ use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
+use crate::prune::archive::archive_statement;
+use crate::prune::delivered::{passed_rows, quarantined_rows};
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
+use crate::{preflight, source};
 
 /// The result of pruning one table, or of a dry run. Serialized as an element of `prune --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -58,160 +61,158 @@ const RECHECK_EVERY: Duration = Duration::from_secs(1);
 
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
 
-impl Admin {
-    /// Deletes the old rows of one table, or only counts them if `dry_run` is set.
-    ///
-    /// It deletes a batch of rows at a time, and pauses for as long as each batch took. For the table of
-    /// `sql/outbox_partitioned.sql` it drops whole partitions and creates those for the coming days.
-    /// `on_progress` receives the completed and total number of batches. Use a dedicated connection: session
-    /// settings are changed.
-    pub async fn outbox_prune(
-        &self,
-        target: &RelayTarget,
-        table: &TableName,
-        retention: &Retention,
-        delivered: DeliveredXid,
-        dry_run: bool,
-        on_progress: &mut (dyn FnMut(u64, u64) + Send),
-    ) -> Result<Pruned, Error> {
-        self.require_prunable_safely(target, table, dry_run).await?;
-        let pruned = self.prune_table(target, table, retention, delivered, dry_run, on_progress).await;
-        pruned.map_err(|error| with_grants(error, table, target.archive(), &self.0.server.user))
-    }
+/// Deletes the old rows of one table, or only counts them if `dry_run` is set.
+///
+/// It deletes a batch of rows at a time, and pauses for as long as each batch took. For the table of
+/// `sql/outbox_partitioned.sql` it drops whole partitions and creates those for the coming days.
+/// `on_progress` receives the completed and total number of batches. Use a dedicated connection: session
+/// settings are changed.
+pub async fn outbox_prune(
+    admin: &Admin,
+    target: &RelayTarget,
+    table: &TableName,
+    retention: &Retention,
+    delivered: DeliveredXid,
+    dry_run: bool,
+    on_progress: &mut (dyn FnMut(u64, u64) + Send),
+) -> Result<Pruned, Error> {
+    require_prunable_safely(admin, target, table, dry_run).await?;
+    let pruned = prune_table(admin, target, table, retention, delivered, dry_run, on_progress).await;
+    pruned.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))
+}
 
-    pub(super) async fn require_prunable_safely(
-        &self,
-        target: &RelayTarget,
-        table: &TableName,
-        dry_run: bool,
-    ) -> Result<(), Error> {
-        self.require_trusted_code(table, if dry_run { Access::Select } else { Access::Delete }).await?;
-        match target.archive().filter(|_| !dry_run) {
-            Some(archive) => self.require_trusted_code(archive, Access::Insert).await,
-            None => Ok(()),
+pub(super) async fn require_prunable_safely(
+    admin: &Admin,
+    target: &RelayTarget,
+    table: &TableName,
+    dry_run: bool,
+) -> Result<(), Error> {
+    preflight::require_trusted_code(admin, table, if dry_run { Access::Select } else { Access::Delete })
+        .await?;
+    match target.archive().filter(|_| !dry_run) {
+        Some(archive) => preflight::require_trusted_code(admin, archive, Access::Insert).await,
+        None => Ok(()),
+    }
+}
+
+async fn prune_table(
+    admin: &Admin,
+    target: &RelayTarget,
+    table: &TableName,
+    retention: &Retention,
+    delivered: DeliveredXid,
+    dry_run: bool,
+    on_progress: &mut (dyn FnMut(u64, u64) + Send),
+) -> Result<Pruned, Error> {
+    let facts = Facts::read(admin, table, retention).await?;
+    let mut columns = target.mapping().clone();
+    columns.id.column = retention.id.as_str().into();
+    let Some((facts, outbox)) = facts.zip(source::outbox(admin, table, &columns).await?) else {
+        return Err(Error::Outage(format!("inspect the outbox: there is no table {table}")));
+    };
+    let outbox = outbox.with_due(target);
+    let old = timers::with_due_time(admin, &outbox, &facts, facts.old(table, retention)?).await?;
+    source::create_helper_functions(admin, WHAT, &old).await?;
+    let archive = match target.archive() {
+        Some(name) => Some(archive_statement(admin, &outbox, name).await?),
+        None => None,
+    };
+    let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
+    if !dry_run {
+        admin.set("prepare to prune", SETTINGS).await?;
+        if facts.daily_partitions {
+            create_partitions(admin).await?;
+            drop_partitions(admin, target, retention, &mut pruned).await?;
         }
     }
+    let passed = passed_rows(admin, target, &outbox, delivered).await?;
+    let quarantined = quarantined_rows(admin, &outbox, delivered).await?;
+    let conditions = Conditions { old, passed: passed.condition, quarantined };
+    let (statement, is_deletable) = (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
+    let (mut done, mut checked) = (0, Instant::now());
+    loop {
+        let found = search(admin, &statement, facts.is_indexed).await?;
+        let Some((totals, batches)) = found.split_first() else { break };
+        let count = |column| totals.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned();
+        (pruned.waiting, pruned.quarantined) = (count("waiting"), count("quarantined"));
+        if dry_run {
+            pruned.rows = count("deletable");
+        }
+        let (all, rows_before) = (done + batches.len() as u64, pruned.rows);
+        for batch in batches.iter().map(Batch::of) {
+            if checked.elapsed() >= RECHECK_EVERY {
+                let result = require_prunable_safely(admin, target, table, dry_run).await;
+                result.map_err(|error| Error::outage("continue to prune", error))?;
+                checked = Instant::now();
+            }
+            let began = Instant::now();
+            let delete = facts.delete(table, &batch, &is_deletable, archive.as_deref());
+            let deleted = retry_while_locked(admin, WHAT, &delete, &[]).await?;
+            pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
+            done += 1;
+            on_progress(done, all);
+            sleep(began.elapsed()).await;
+        }
+        if batches.len() < BATCHES_MAX || pruned.rows == rows_before {
+            break;
+        }
+        require_prunable_safely(admin, target, table, dry_run).await?;
+    }
+    if pruned.waiting > 0 {
+        pruned.held_by = passed.held_by;
+    }
+    Ok(pruned)
+}
 
-    async fn prune_table(
-        &self,
-        target: &RelayTarget,
-        table: &TableName,
-        retention: &Retention,
-        delivered: DeliveredXid,
-        dry_run: bool,
-        on_progress: &mut (dyn FnMut(u64, u64) + Send),
-    ) -> Result<Pruned, Error> {
-        let facts = Facts::read(self, table, retention).await?;
-        let mut columns = target.mapping().clone();
-        columns.id.column = retention.id.as_str().into();
-        let Some((facts, outbox)) = facts.zip(self.outbox(table, &columns).await?) else {
-            return Err(Error::Outage(format!("inspect the outbox: there is no table {table}")));
+async fn drop_partitions(
+    admin: &Admin,
+    target: &RelayTarget,
+    retention: &Retention,
+    pruned: &mut Pruned,
+) -> Result<(), Error> {
+    let age = format!("{} seconds", retention.older_than.as_secs());
+    loop {
+        let parameters = [age.as_str(), target.slot()];
+        let found = if target.archive().is_some() {
+            drop_empty_partition(admin, &parameters).await?
+        } else {
+            retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?
         };
-        let outbox = outbox.with_due(target);
-        let old = timers::with_due_time(self, &outbox, &facts, facts.old(table, retention)?).await?;
-        self.create_helper_functions(WHAT, &old).await?;
-        let archive = match target.archive() {
-            Some(name) => Some(self.archive_statement(&outbox, name).await?),
-            None => None,
+        let Some((name, events)) = found.first().and_then(|row| {
+            Some((row.get::<_, Option<String>>(0)?, row.get::<_, Option<i64>>(1)?.cast_unsigned()))
+        }) else {
+            return Ok(());
         };
-        let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
-        if !dry_run {
-            self.set("prepare to prune", SETTINGS).await?;
-            if facts.daily_partitions {
-                create_partitions(self).await?;
-                self.drop_partitions(target, retention, &mut pruned).await?;
-            }
-        }
-        let passed = self.passed_rows(target, &outbox, delivered).await?;
-        let quarantined = self.quarantined_rows(&outbox, delivered).await?;
-        let conditions = Conditions { old, passed: passed.condition, quarantined };
-        let (statement, is_deletable) =
-            (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
-        let (mut done, mut checked) = (0, Instant::now());
-        loop {
-            let found = search(self, &statement, facts.is_indexed).await?;
-            let Some((totals, batches)) = found.split_first() else { break };
-            let count = |column| totals.get::<_, Option<i64>>(column).unwrap_or(0).cast_unsigned();
-            (pruned.waiting, pruned.quarantined) = (count("waiting"), count("quarantined"));
-            if dry_run {
-                pruned.rows = count("deletable");
-            }
-            let (all, rows_before) = (done + batches.len() as u64, pruned.rows);
-            for batch in batches.iter().map(Batch::of) {
-                if checked.elapsed() >= RECHECK_EVERY {
-                    let result = self.require_prunable_safely(target, table, dry_run).await;
-                    result.map_err(|error| Error::outage("continue to prune", error))?;
-                    checked = Instant::now();
-                }
-                let began = Instant::now();
-                let delete = facts.delete(table, &batch, &is_deletable, archive.as_deref());
-                let deleted = self.retry_while_locked(WHAT, &delete, &[]).await?;
-                pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
-                done += 1;
-                on_progress(done, all);
-                sleep(began.elapsed()).await;
-            }
-            if batches.len() < BATCHES_MAX || pruned.rows == rows_before {
-                break;
-            }
-            self.require_prunable_safely(target, table, dry_run).await?;
-        }
-        if pruned.waiting > 0 {
-            pruned.held_by = passed.held_by;
-        }
-        Ok(pruned)
+        pruned.partitions.push(name);
+        pruned.rows += events;
     }
+}
 
-    async fn drop_partitions(
-        &self,
-        target: &RelayTarget,
-        retention: &Retention,
-        pruned: &mut Pruned,
-    ) -> Result<(), Error> {
-        let age = format!("{} seconds", retention.older_than.as_secs());
-        loop {
-            let parameters = [age.as_str(), target.slot()];
-            let found = if target.archive().is_some() {
-                self.drop_empty_partition(&parameters).await?
-            } else {
-                self.retry_while_locked("drop a partition of the outbox", DROP_PARTITION, &parameters).await?
-            };
-            let Some((name, events)) = found.first().and_then(|row| {
-                Some((row.get::<_, Option<String>>(0)?, row.get::<_, Option<i64>>(1)?.cast_unsigned()))
-            }) else {
-                return Ok(());
-            };
-            pruned.partitions.push(name);
-            pruned.rows += events;
-        }
-    }
+/// Drops the next partition only if an earlier run has moved all its rows to the archive.
+async fn drop_empty_partition(admin: &Admin, parameters: &[&str]) -> Result<Vec<Row>, Error> {
+    let what = "drop an archived partition of the outbox";
+    admin.begin(what).await?;
+    let typed = text_parameters(parameters);
+    let mut found =
+        match admin.query_within(what, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await {
+            Err(error) if error.is_conflict() => Vec::new(),
+            found => found?,
+        };
+    found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
+    admin.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
+    Ok(found)
+}
 
-    /// Drops the next partition only if an earlier run has moved all its rows to the archive.
-    async fn drop_empty_partition(&self, parameters: &[&str]) -> Result<Vec<Row>, Error> {
-        let what = "drop an archived partition of the outbox";
-        self.begin(what).await?;
-        let typed = text_parameters(parameters);
-        let mut found =
-            match self.query_within(what, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await {
-                Err(error) if error.is_conflict() => Vec::new(),
-                found => found?,
-            };
-        found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
-        self.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
-        Ok(found)
-    }
-
-    /// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
-    pub(crate) async fn retry_while_locked(
-        &self,
-        what: &str,
-        statement: &str,
-        parameters: &[&str],
-    ) -> Result<Vec<Row>, Error> {
-        let typed = text_parameters(parameters);
-        retry_after_conflict(|| self.query_within(what, Operation::Relay, STATEMENT_LIMIT, statement, &typed))
-            .await
-    }
+/// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
+pub(crate) async fn retry_while_locked(
+    admin: &Admin,
+    what: &str,
+    statement: &str,
+    parameters: &[&str],
+) -> Result<Vec<Row>, Error> {
+    let typed = text_parameters(parameters);
+    retry_after_conflict(|| admin.query_within(what, Operation::Relay, STATEMENT_LIMIT, statement, &typed))
+        .await
 }
 
 async fn retry_after_conflict<F>(transaction: impl Fn() -> F) -> Result<Vec<Row>, Error>
@@ -239,7 +240,7 @@ async fn search(admin: &Admin, statement: &str, is_indexed: bool) -> Result<Vec<
             admin.batch(WHAT, Operation::Relay, settings).await?;
             // A pooler may have assigned another server session.
             if admin.0.client.pooled {
-                admin.create_helper_functions(WHAT, statement).await?;
+                source::create_helper_functions(admin, WHAT, statement).await?;
             }
             admin.query_within(WHAT, Operation::Relay, SEARCH_LIMIT, statement, &[]).await
         };
@@ -258,14 +259,13 @@ async fn create_partitions(admin: &Admin) -> Result<(), Error> {
     let has_steps = "select where to_regproc('postrider.advance_outbox_partitions') is not null";
     if !admin.exists(WHAT, Operation::Relay, has_steps, &[]).await? {
         // `init` has not upgraded the schema yet.
-        return admin
-            .retry_while_locked(WHAT, "select postrider.create_outbox_partitions()", &[])
+        return retry_while_locked(admin, WHAT, "select postrider.create_outbox_partitions()", &[])
             .await
             .map(drop);
     }
     for _ in 0..STEPS_MAX {
         let step = "select where postrider.advance_outbox_partitions()";
-        if admin.retry_while_locked(WHAT, step, &[]).await?.is_empty() {
+        if retry_while_locked(admin, WHAT, step, &[]).await?.is_empty() {
             break;
         }
     }

@@ -19,10 +19,14 @@ use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
+use crate::prune::archive::archive_statement;
+use crate::prune::delivered::{delivered_xid, passed_rows, quarantined_rows};
+use crate::prune::outbox::require_prunable_safely;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
 
 const TRIGGERS: &str = include_str!("rehearsal/triggers.sql");
 const CONSTRAINTS: &str = include_str!("rehearsal/constraints.sql");
@@ -85,18 +89,18 @@ pub(crate) async fn prune(
 ) -> Result<Untried, Error> {
     const WHAT: &str = "prune the outbox";
     let table = &outbox.name;
-    admin.require_prunable_safely(target, table, false).await?;
+    require_prunable_safely(admin, target, table, false).await?;
     let Some(facts) = Facts::read(admin, table, retention).await? else { return Ok(None) };
     let old = timers::with_due_time(admin, outbox, &facts, facts.old(table, retention)?).await?;
     let untried = if facts.daily_partitions { fire_event_triggers(admin).await? } else { None };
     let archive = match target.archive() {
-        Some(name) => Some(admin.archive_statement(outbox, name).await?),
+        Some(name) => Some(archive_statement(admin, outbox, name).await?),
         None => None,
     };
-    let delivered = admin.delivered_xid(target).await?;
-    let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
+    let delivered = delivered_xid(admin, target).await?;
+    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
     let delete = async {
-        let quarantined = admin.quarantined_rows(outbox, delivered).await?;
+        let quarantined = quarantined_rows(admin, outbox, delivered).await?;
         let sample = Sample::find(admin, WHAT, outbox, "true").await?;
         let (is_sample, relation, page) = sample
             .as_ref()
@@ -105,7 +109,7 @@ pub(crate) async fn prune(
         let never = format!("num_nulls({old}, {passed}, {quarantined}) < 0");
         let batch = Batch { relation, pages: page.to_owned(), times: None };
         let statement = facts.delete(table, &batch, &never, archive.as_deref());
-        admin.create_helper_functions(WHAT, &statement).await?;
+        source::create_helper_functions(admin, WHAT, &statement).await?;
         admin.query(WHAT, Operation::Relay, &statement, &[]).await?;
         if let Some(insert) = &archive {
             let copy =
@@ -138,9 +142,9 @@ pub(crate) async fn mark(
 ) -> Result<Untried, Error> {
     const WHAT: &str = "fill outbox.published_at";
     let column = PublishedColumn::find(outbox, setting)?;
-    admin.require_trusted_code(&outbox.name, Access::Update).await?;
-    let delivered = admin.delivered_xid(target).await?;
-    let passed = admin.passed_rows(target, outbox, delivered).await?.condition;
+    preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
+    let delivered = delivered_xid(admin, target).await?;
+    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
     let update = update_statement(outbox, &column, &passed);
     admin.rehearse(WHAT, admin.query(WHAT, Operation::Relay, &update, &["0", ""])).await?;
     let search = Sample::find(admin, WHAT, outbox, &column.is_unmarked);

@@ -15,10 +15,11 @@ use crate::error::Error;
 use crate::sql::position;
 
 /// The message that the current configuration gives a stored event.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct RebuiltMessage {
+    /// The event's position.
     pub position: Position,
+    /// The message that the current configuration builds.
     pub message: StoredMessage,
     /// Whether only the exchange and the routing key are known.
     pub is_route_only: bool,

@@ -4,7 +4,7 @@
 //! statistics: see [`INDEX_SCANS_ONLY`].
 
 mod cancel;
-mod due_times;
+pub(crate) mod due_times;
 mod finish;
 mod read;
 mod survey;

@@ -6,6 +6,7 @@ use super::plan::{Component, Needs, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason, is_row_security_error};
+use crate::setup::plan;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::TableName;
@@ -30,113 +31,109 @@ impl Planned {
     }
 }
 
-impl Admin {
-    /// Plans, applies and verifies a component. `command` is what the user runs to try again.
-    pub(super) async fn install(
-        &self,
-        component: Component<'_>,
-        command: &str,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<(), Error> {
-        let plan = self.plan(component).await?;
-        self.apply(&plan, command).await?;
-        // A GRANT by a role that may not grant the privilege only raises a warning.
-        let remaining = self.plan(component).await?;
-        if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
-            let problem =
-                FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
-            return Err(self.with_owner_hint(problem.into(), step, command).await);
-        }
-        plan.into_iter().map(Planned::progress).for_each(on_progress);
-        Ok(())
+/// Plans, applies and verifies a component. `command` is what the user runs to try again.
+pub(super) async fn install(
+    admin: &Admin,
+    component: Component<'_>,
+    command: &str,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    let plan = plan::plan(admin, component).await?;
+    apply(admin, &plan, command).await?;
+    // A GRANT by a role that may not grant the privilege only raises a warning.
+    let remaining = plan::plan(admin, component).await?;
+    if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
+        let problem =
+            FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
+        return Err(with_owner_hint(admin, problem.into(), step, command).await);
     }
+    plan.into_iter().map(Planned::progress).for_each(on_progress);
+    Ok(())
+}
 
-    /// Runs all pending steps, or none.
-    pub(super) async fn apply(&self, plan: &[Planned], command: &str) -> Result<(), Error> {
-        if plan.iter().all(|step| step.present) {
-            return Ok(());
+/// Runs all pending steps, or none.
+pub(super) async fn apply(admin: &Admin, plan: &[Planned], command: &str) -> Result<(), Error> {
+    if plan.iter().all(|step| step.present) {
+        return Ok(());
+    }
+    let [earlier @ .., last] = LOCK_TIMEOUTS;
+    for lock_timeout in earlier {
+        match try_apply(admin, plan, command, lock_timeout).await {
+            Err(error) if error.is_conflict() => tokio::time::sleep(LOCK_PAUSE).await,
+            result => return result,
         }
-        let [earlier @ .., last] = LOCK_TIMEOUTS;
-        for lock_timeout in earlier {
-            match self.try_apply(plan, command, lock_timeout).await {
-                Err(error) if error.is_conflict() => tokio::time::sleep(LOCK_PAUSE).await,
-                result => return result,
+    }
+    try_apply(admin, plan, command, last).await
+}
+
+async fn try_apply(admin: &Admin, plan: &[Planned], command: &str, lock_timeout: &str) -> Result<(), Error> {
+    let what = "start the installation";
+    admin.begin(what).await?;
+    // Waiting for another installation delays nobody, so that has the session's longer timeout.
+    let prepare = format!("{LOCK}; set local lock_timeout = '{lock_timeout}'");
+    if let Err(error) = admin.batch(what, Operation::Create, &prepare).await {
+        let _ = admin.end("roll back", "rollback").await;
+        return Err(error);
+    }
+    for step in plan.iter().filter(|step| !step.present) {
+        if let Err(error) = run_step(admin, step).await {
+            // If the rollback fails, the connection is gone and the server rolls back.
+            let _ = admin.end("roll back", "rollback").await;
+            return Err(with_owner_hint(admin, error, step, command).await);
+        }
+    }
+    admin.end("commit the installation", "commit").await
+}
+
+/// Runs one step in the open transaction.
+pub(super) async fn run_step(admin: &Admin, step: &Planned) -> Result<(), Error> {
+    let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
+    admin.with_timeout(&what, Operation::Create, STEP_TIMEOUT, admin.0.client.batch_execute(&sql)).await
+}
+
+/// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
+/// the failed transaction.
+pub(super) async fn with_owner_hint(admin: &Admin, error: Error, planned: &Planned, command: &str) -> Error {
+    match error {
+        // Row-level security has its own fix, and can apply to the owner too.
+        Error::Stop(problem) if problem.reason == Reason::Rights && !is_row_security_error(&problem.what) => {
+            suggest_owner(admin, *problem, planned, command).await.map_or_else(|error| error, Error::from)
+        }
+        other => other,
+    }
+}
+
+async fn suggest_owner(
+    admin: &Admin,
+    mut problem: FatalProblem,
+    planned: &Planned,
+    command: &str,
+) -> Result<FatalProblem, Error> {
+    let (objects, owners) = match &planned.needs {
+        Needs::Database | Needs::Replication => return Ok(problem),
+        Needs::Role(statement) => return super::roles::explain_refusal(admin, problem, statement).await,
+        Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
+        Needs::Tables(tables) => {
+            let may = "select where has_database_privilege(current_database(), 'create')";
+            if !admin.exists("look up privileges", Operation::Create, may, &[]).await? {
+                return Ok(problem);
             }
+            (format!("the tables {}", comma_list(tables)), owners_of(tables))
         }
-        self.try_apply(plan, command, last).await
-    }
-
-    async fn try_apply(&self, plan: &[Planned], command: &str, lock_timeout: &str) -> Result<(), Error> {
-        let what = "start the installation";
-        self.begin(what).await?;
-        // Waiting for another installation delays nobody, so that has the session's longer timeout.
-        let prepare = format!("{LOCK}; set local lock_timeout = '{lock_timeout}'");
-        if let Err(error) = self.batch(what, Operation::Create, &prepare).await {
-            let _ = self.end("roll back", "rollback").await;
-            return Err(error);
-        }
-        for step in plan.iter().filter(|step| !step.present) {
-            if let Err(error) = self.run_step(step).await {
-                // If the rollback fails, the connection is gone and the server rolls back.
-                let _ = self.end("roll back", "rollback").await;
-                return Err(self.with_owner_hint(error, step, command).await);
-            }
-        }
-        self.end("commit the installation", "commit").await
-    }
-
-    /// Runs one step in the open transaction.
-    pub(super) async fn run_step(&self, step: &Planned) -> Result<(), Error> {
-        let (what, sql) = (format!("create the {}", step.object), format!("{LOCK}; {}", step.sql));
-        self.with_timeout(&what, Operation::Create, STEP_TIMEOUT, self.0.client.batch_execute(&sql)).await
-    }
-
-    /// Adds to a privilege error which role should run `command`. This queries the server, so call it outside
-    /// the failed transaction.
-    pub(super) async fn with_owner_hint(&self, error: Error, planned: &Planned, command: &str) -> Error {
-        match error {
-            // Row-level security has its own fix, and can apply to the owner too.
-            Error::Stop(problem)
-                if problem.reason == Reason::Rights && !is_row_security_error(&problem.what) =>
-            {
-                self.suggest_owner(*problem, planned, command).await.map_or_else(|error| error, Error::from)
-            }
-            other => other,
-        }
-    }
-
-    async fn suggest_owner(
-        &self,
-        mut problem: FatalProblem,
-        planned: &Planned,
-        command: &str,
-    ) -> Result<FatalProblem, Error> {
-        let (objects, owners) = match &planned.needs {
-            Needs::Database | Needs::Replication => return Ok(problem),
-            Needs::Role(statement) => return super::roles::explain_refusal(self, problem, statement).await,
-            Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
-            Needs::Tables(tables) => {
-                let may = "select where has_database_privilege(current_database(), 'create')";
-                if !self.exists("look up privileges", Operation::Create, may, &[]).await? {
-                    return Ok(problem);
-                }
-                (format!("the tables {}", comma_list(tables)), owners_of(tables))
-            }
-        };
-        let owners = self.query("look up owners", Operation::Create, &owners, &[]).await?;
-        let owners: Vec<&str> = owners.iter().map(|row| row.get(0)).collect();
-        let user = self.0.server.user.as_str();
-        let who = match owners[..] {
-            [one] if one != user => one,
-            _ => "a superuser",
-        };
-        problem.why = format!(
-            "role {user} may not create this; {objects} belong to {}: run it as {who}",
-            owners.join(" and ")
-        );
-        problem.cure = vec![command.to_owned()];
-        Ok(problem)
-    }
+    };
+    let owners = admin.query("look up owners", Operation::Create, &owners, &[]).await?;
+    let owners: Vec<&str> = owners.iter().map(|row| row.get(0)).collect();
+    let user = admin.0.server.user.as_str();
+    let who = match owners[..] {
+        [one] if one != user => one,
+        _ => "a superuser",
+    };
+    problem.why = format!(
+        "role {user} may not create this; {objects} belong to {}: run it as {who}",
+        owners.join(" and ")
+    );
+    problem.cure = vec![command.to_owned()];
+    Ok(problem)
 }
 
 /// Lists the owners of the schema `postrider` and its objects.

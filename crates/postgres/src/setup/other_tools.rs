@@ -4,7 +4,9 @@ use super::plan::{Component, Planned};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight;
 use crate::preflight::source_kind::Source;
+use crate::setup::plan;
 use crate::sql::quote::comma_list;
 use crate::sql::target::RelayTarget;
 
@@ -58,10 +60,10 @@ pub async fn published_tables(
         }
         None => (Component::Inbox, "`postrider sql inbox` and `inbox_deferred`"),
     };
-    if publications.is_empty() || !admin.plan(component).await?.iter().any(Planned::adds_columns) {
+    if publications.is_empty() || !plan::plan(admin, component).await?.iter().any(Planned::adds_columns) {
         return Ok(None);
     }
-    let not_a_relay = if admin.has_own_table("relay").await? { NOT_A_RELAY } else { "" };
+    let not_a_relay = if preflight::has_own_table(admin, "relay").await? { NOT_A_RELAY } else { "" };
     let own_slot = relay.map_or("", |(target, _)| target.slot());
     let slots = names(&format!("{SLOTS} {not_a_relay} order by 1"), &[own_slot]).await?;
     let readers = if slots.is_empty() {
@@ -73,7 +75,7 @@ pub async fn published_tables(
         "the publication {} would also send the new tables or columns in the schema postrider, and {readers}",
         publications.join(" and the publication ")
     );
-    let partitions = if admin.has_own_table("outbox_default").await? {
+    let partitions = if preflight::has_own_table(admin, "outbox_default").await? {
         "; the outbox gets a new partition every day, so such a publication also needs publish_via_partition_root = true"
     } else {
         ""

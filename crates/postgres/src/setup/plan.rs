@@ -68,58 +68,56 @@ struct Catalog {
     due: HashSet<&'static str>,
 }
 
-impl Admin {
-    async fn catalog(&self) -> Result<Catalog, Error> {
-        let what = "check for existing objects";
-        let rows = self.query(what, Operation::Create, CATALOG, &[]).await?;
-        let tests: Vec<_> = SQL_FILES.iter().flat_map(|(_, script)| step_tests(script)).collect();
-        let evaluate = format!("select unnest(array[{}]) as is_due", comma_list(&tests));
-        let results = self.query(what, Operation::Create, &evaluate, &[]).await?;
-        let due = tests.into_iter().zip(results).filter(|(_, row)| row.get("is_due")).map(|(test, _)| test);
-        Ok(Catalog { facts: rows.iter().map(|row| row.get(0)).collect(), due: due.collect() })
-    }
+async fn catalog(admin: &Admin) -> Result<Catalog, Error> {
+    let what = "check for existing objects";
+    let rows = admin.query(what, Operation::Create, CATALOG, &[]).await?;
+    let tests: Vec<_> = SQL_FILES.iter().flat_map(|(_, script)| step_tests(script)).collect();
+    let evaluate = format!("select unnest(array[{}]) as is_due", comma_list(&tests));
+    let results = admin.query(what, Operation::Create, &evaluate, &[]).await?;
+    let due = tests.into_iter().zip(results).filter(|(_, row)| row.get("is_due")).map(|(test, _)| test);
+    Ok(Catalog { facts: rows.iter().map(|row| row.get(0)).collect(), due: due.collect() })
+}
 
-    /// Lists the objects that are missing, or whose definition or privileges for PUBLIC differ from the SQL files. The
-    /// list is empty if another release installed the schema.
-    pub(crate) async fn changed_objects(&self, target: &RelayTarget) -> Result<Vec<String>, Error> {
-        let catalog = self.catalog().await?;
-        let mut changed = catalog.relay_objects(target, catalog.exists("poller"));
-        changed.retain(|object| match &object.kind {
-            Kind::Role(_) => false,
-            Kind::Grant(role) if role != "public" => false,
-            _ => object.name != "outbox" && !catalog.is_current(object),
-        });
-        if changed.iter().any(is_version) {
-            return Ok(Vec::new());
+/// Lists the objects that are missing, or whose definition or privileges for PUBLIC differ from the SQL files. The
+/// list is empty if another release installed the schema.
+pub(crate) async fn changed_objects(admin: &Admin, target: &RelayTarget) -> Result<Vec<String>, Error> {
+    let catalog = catalog(admin).await?;
+    let mut changed = catalog.relay_objects(target, catalog.exists("poller"));
+    changed.retain(|object| match &object.kind {
+        Kind::Role(_) => false,
+        Kind::Grant(role) if role != "public" => false,
+        _ => object.name != "outbox" && !catalog.is_current(object),
+    });
+    if changed.iter().any(is_version) {
+        return Ok(Vec::new());
+    }
+    Ok(changed.into_iter().map(|object| object.name).collect::<BTreeSet<_>>().into_iter().collect())
+}
+
+pub(super) async fn plan(admin: &Admin, component: Component<'_>) -> Result<Vec<Planned>, Error> {
+    let catalog = catalog(admin).await?;
+    let mut wanted = match component {
+        Component::Inbox => INBOX_SCRIPTS.iter().flat_map(|script| catalog.objects(script)).collect(),
+        Component::Relay(target) | Component::Roles(target, Source::Wal) => {
+            catalog.relay_objects(target, catalog.exists("poller"))
         }
-        Ok(changed.into_iter().map(|object| object.name).collect::<BTreeSet<_>>().into_iter().collect())
-    }
-
-    pub(super) async fn plan(&self, component: Component<'_>) -> Result<Vec<Planned>, Error> {
-        let catalog = self.catalog().await?;
-        let mut wanted = match component {
-            Component::Inbox => INBOX_SCRIPTS.iter().flat_map(|script| catalog.objects(script)).collect(),
-            Component::Relay(target) | Component::Roles(target, Source::Wal) => {
-                catalog.relay_objects(target, catalog.exists("poller"))
-            }
-            Component::Polling(target) | Component::Roles(target, Source::Polling) => {
-                catalog.relay_objects(target, true)
-            }
-        };
-        // The version comes last, so that a partly applied `--dry-run` script does not claim to be complete.
-        wanted.sort_by_key(is_version);
-        let is_newer = wanted.iter().any(|object| is_version(object) && catalog.has_newer(object));
-        wanted.retain(|object| match (component, &object.kind) {
-            // Roles belong to the whole cluster. Their existence must not give them access to this database.
-            (Component::Relay(_) | Component::Polling(_), Kind::Grant(role)) => {
-                role == "public" || catalog.facts.contains(&format!("grant usage postrider {role}"))
-            }
-            (Component::Relay(_) | Component::Polling(_), Kind::Role(_)) => false,
-            (Component::Roles(..), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
-            _ => true,
-        });
-        Ok(wanted.into_iter().filter_map(|object| catalog.step(object, is_newer)).collect())
-    }
+        Component::Polling(target) | Component::Roles(target, Source::Polling) => {
+            catalog.relay_objects(target, true)
+        }
+    };
+    // The version comes last, so that a partly applied `--dry-run` script does not claim to be complete.
+    wanted.sort_by_key(is_version);
+    let is_newer = wanted.iter().any(|object| is_version(object) && catalog.has_newer(object));
+    wanted.retain(|object| match (component, &object.kind) {
+        // Roles belong to the whole cluster. Their existence must not give them access to this database.
+        (Component::Relay(_) | Component::Polling(_), Kind::Grant(role)) => {
+            role == "public" || catalog.facts.contains(&format!("grant usage postrider {role}"))
+        }
+        (Component::Relay(_) | Component::Polling(_), Kind::Role(_)) => false,
+        (Component::Roles(..), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
+        _ => true,
+    });
+    Ok(wanted.into_iter().filter_map(|object| catalog.step(object, is_newer)).collect())
 }
 
 impl Catalog {

@@ -5,6 +5,8 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{Operation, POLLING_HINT};
 use crate::error::{Error, FatalProblem};
 use crate::preflight::source_kind::Source;
+use crate::setup::apply::{run_step, with_owner_hint};
+use crate::setup::plan;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "check the privilege to create roles";
@@ -13,7 +15,7 @@ const COMMAND: &str = "postrider init --roles";
 /// Creates the missing roles and rolls back. `init` calls this first, because its slot would otherwise be left to
 /// retain WAL for a relay that cannot log in. Managed services change the rules, so the catalog cannot tell.
 pub async fn check_role_creation(admin: &Admin, target: &RelayTarget, source: Source) -> Result<(), Error> {
-    for mut step in admin.plan(Component::Roles(target, source)).await? {
+    for mut step in plan::plan(admin, Component::Roles(target, source)).await? {
         let Needs::Role(statement) = &step.needs else { continue };
         if step.present {
             continue;
@@ -23,10 +25,10 @@ pub async fn check_role_creation(admin: &Admin, target: &RelayTarget, source: So
             step.sql.clone_from(statement);
         }
         admin.begin(WHAT).await?;
-        let result = admin.run_step(&step).await;
+        let result = run_step(admin, &step).await;
         admin.end(WHAT, "rollback").await?;
         if let Err(error) = result {
-            return Err(admin.with_owner_hint(error, &step, COMMAND).await);
+            return Err(with_owner_hint(admin, error, &step, COMMAND).await);
         }
     }
     Ok(())

@@ -17,14 +17,19 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
+use crate::preflight::lost_discards;
 use crate::preflight::source_kind::Source;
+use crate::setup::apply::run_step;
+use crate::setup::init::install_schema;
+use crate::setup::polling::{lock_relay_row, pausing_writers};
+use crate::setup::slot::slot_drop;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::delivered_before::DeliveredBefore;
-use crate::source::failover::lost_discards;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
 
 const WHAT: &str = "switch the source";
 /// How long writers are paused while the relay catches up.
@@ -47,297 +52,290 @@ where p.pubname = $2 and pg_has_role(p.pubowner, 'usage')
   and not exists (select from pg_replication_slots where database = current_database() and slot_name <> $1)
   and not exists (select from postrider.relay where publication = $2 and slot <> $1)";
 
-impl Admin {
-    /// Switches a relay that reads the WAL to polling. With `is_slot_lost`, the rows that the slot has missed are copied.
-    #[doc(hidden)]
-    pub async fn switch_to_polling(
-        &self,
-        target: &RelayTarget,
-        is_slot_lost: bool,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<(), Error> {
-        let inspection =
-            &self.install_schema(Component::Polling(target), target, init_command(None), on_progress).await?;
-        inspection.check_backfill_done(target)?;
-        self.check_all_tables_are_configured(target).await?;
-        self.check_no_generated_column(target, inspection).await?;
-        // The slot may have been replaced since the caller looked.
-        let missed = &if is_slot_lost && inspection.check_slot(target).is_err() {
-            let delivered = Some(DeliveredBefore::of(inspection, Duration::MAX));
-            Some(Backfill { columns: target.mapping().clone(), delivered })
-        } else {
-            inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
-            None
-        };
-        let observer = &self.second_connection().await?;
-        self.pausing_writers(|| async move {
-            self.lock_tables(target, "exclusive").await?;
-            self.require_source_unchanged(target, Source::Wal).await?;
-            let end = if self.0.logical { self.wal_end().await? } else { Lsn(0) };
-            if missed.is_none() {
-                observer.wait_until_delivered(target, Source::Wal, end).await?;
-            }
-            self.lock_relay_row(target).await?;
-            let mut selection = None;
-            match missed {
-                Some(backfill) => {
-                    lost_discards::execute(self, target.slot()).await?;
-                    selection = Some(self.select_rows(target, backfill).await?);
-                }
-                None => self.inspect(target).await?.check_no_gap(target)?,
-            }
-            self.unpublish(target).await?;
-            let restore_skipped = self.save_skipped_ranges(target).await?;
-            let forget = "delete from postrider.relay where slot = $1";
-            self.execute(WHAT, Operation::Relay, forget, target.slot()).await?;
-            self.run_step(&start_polling(target, end)).await?;
-            self.batch(WHAT, Operation::Relay, &restore_skipped).await?;
-            if let Some(selection) = selection {
-                self.capture_rows(target, &selection).await?;
-            }
-            Ok(())
-        })
-        .await?;
-        on_progress(start_polling(target, Lsn(0)).progress());
-        self.drop_unused_slot(target).await?;
-        self.check_polling(target, false).await.map(drop)
-    }
-
-    /// Switches a polling relay to the WAL. If that fails, the relay continues to poll and the new slot is dropped.
-    pub async fn switch_to_wal(
-        &self,
-        target: &RelayTarget,
-        options: SlotOptions,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<(), Error> {
-        self.require_direct_connection().await?;
-        // A concurrent switch would take this one's new slot for a leftover. The lock ends with the connection.
-        let observer = self.second_connection().await?;
-        observer.lock_recovery(target.slot()).await?;
-        self.require_source(target.slot(), Source::Polling).await?;
-        let inspection =
-            self.install_schema(Component::Polling(target), target, INIT_WAL, &mut |_| {}).await?;
-        inspection.check_wal_level()?;
-        self.check_all_tables_are_configured(target).await?;
-        self.check_running_relay_can_stream(target, &inspection).await?;
+/// Switches a relay that reads the WAL to polling. With `is_slot_lost`, the rows that the slot has missed are copied.
+pub async fn switch_to_polling(
+    admin: &Admin,
+    target: &RelayTarget,
+    is_slot_lost: bool,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    let inspection =
+        &install_schema(admin, Component::Polling(target), target, init_command(None), on_progress).await?;
+    inspection.check_backfill_done(target)?;
+    check_all_tables_are_configured(admin, target).await?;
+    check_no_generated_column(admin, target, inspection).await?;
+    // The slot may have been replaced since the caller looked.
+    let missed = &if is_slot_lost && inspection.check_slot(target).is_err() {
+        let delivered = Some(DeliveredBefore::of(inspection, Duration::MAX));
+        Some(Backfill { columns: target.mapping().clone(), delivered })
+    } else {
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
-
-        self.drop_unused_slot(target).await?;
-        let catalog = self.inspect_catalog(target).await?;
-        if catalog.slot.is_some() {
-            catalog.check_slot(target)?;
+        None
+    };
+    let observer = &admin.second_connection().await?;
+    pausing_writers(admin, || async move {
+        lock_tables(admin, target, "exclusive").await?;
+        require_source_unchanged(admin, target, Source::Wal).await?;
+        let end = if admin.0.logical { preflight::wal_end(admin).await? } else { Lsn(0) };
+        if missed.is_none() {
+            wait_until_delivered(observer, target, Source::Wal, end).await?;
         }
-        if catalog.publication.is_none() {
-            let name = quoted(target.publication());
-            let create = format!(
-                "create publication {name} with (publish = 'insert', publish_via_partition_root = true)"
-            );
-            self.batch(WHAT, Operation::Create, &create).await?;
-        }
-        self.create_slot(target, options, on_progress).await?;
-        let result = self.pausing_writers(|| self.hand_over_to_slot(target, &observer)).await;
-        if result.is_err() {
-            // Use the same connection: if a commit of unknown outcome is still running, this must wait for it.
-            self.drop_unused_slot(target).await?;
-        }
-        result
-    }
-
-    async fn hand_over_to_slot(&self, target: &RelayTarget, observer: &Admin) -> Result<(), Error> {
-        let slot = target.slot();
-        self.lock_tables(target, "access exclusive").await?;
-        self.require_source_unchanged(target, Source::Polling).await?;
-        let end = self.end_of(Source::Polling, slot).await?;
-        observer.wait_until_delivered(target, Source::Polling, end).await?;
-        self.lock_relay_row(target).await?;
-
-        self.inspect(target).await?.check_no_gap(target)?;
-        // If the publication already had the tables, the slot holds events that polling has delivered.
-        let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
-        observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
-        let restore_skipped = self.save_skipped_ranges(target).await?;
-        self.execute(WHAT, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
-        let all = target.with_tables(target.tables_with_command());
-        for (table, facts) in all.tables().iter().zip(self.inspect_catalog(&all).await?.tables) {
-            if !facts.covered {
-                self.batch(WHAT, Operation::Create, &add_table(target, table)).await?;
+        lock_relay_row(admin, target).await?;
+        let mut selection = None;
+        match missed {
+            Some(backfill) => {
+                lost_discards::execute(admin, target.slot()).await?;
+                selection = Some(source::select_rows(admin, target, backfill).await?);
             }
+            None => preflight::inspect(admin, target).await?.check_no_gap(target)?,
         }
-        self.record_slot(Operation::Relay, target).await?;
-        self.batch(WHAT, Operation::Relay, &restore_skipped).await?;
-        self.coverage(target, Mode::Record).await?;
-        Ok(self.inspect(target).await?.check(target)?)
-    }
+        unpublish(admin, target).await?;
+        let restore_skipped = save_skipped_ranges(admin, target).await?;
+        let forget = "delete from postrider.relay where slot = $1";
+        admin.execute(WHAT, Operation::Relay, forget, target.slot()).await?;
+        run_step(admin, &start_polling(target, end)).await?;
+        admin.batch(WHAT, Operation::Relay, &restore_skipped).await?;
+        if let Some(selection) = selection {
+            source::capture_rows(admin, target, &selection).await?;
+        }
+        Ok(())
+    })
+    .await?;
+    on_progress(start_polling(target, Lsn(0)).progress());
+    drop_unused_slot(admin, target).await?;
+    preflight::check_polling(admin, target, false).await.map(drop)
+}
 
-    /// Returns a statement that copies the skipped ranges to the relay's next record, because `find` relies on them. If a
-    /// backfill has sent the existing rows, an empty range records that none was skipped.
-    async fn save_skipped_ranges(&self, target: &RelayTarget) -> Result<String, Error> {
-        let statement = r#"
-            select format('update postrider.relay set skipped = %L where slot = %L', coalesce(skipped,
-              case when existing_rows is not null then '[{"relation": null, "from": 0, "to": 0, "empty": true}]'::jsonb end), slot)
-            from postrider.relay where slot = $1"#;
-        let rows = self.query(WHAT, Operation::Relay, statement, &[target.slot()]).await?;
-        Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
-    }
+/// Switches a polling relay to the WAL. If that fails, the relay continues to poll and the new slot is dropped.
+pub async fn switch_to_wal(
+    admin: &Admin,
+    target: &RelayTarget,
+    options: SlotOptions,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    preflight::require_direct_connection(admin).await?;
+    // A concurrent switch would take this one's new slot for a leftover. The lock ends with the connection.
+    let observer = admin.second_connection().await?;
+    source::lock_recovery(&observer, target.slot()).await?;
+    preflight::require_source(admin, target.slot(), Source::Polling).await?;
+    let inspection = install_schema(admin, Component::Polling(target), target, INIT_WAL, &mut |_| {}).await?;
+    inspection.check_wal_level()?;
+    check_all_tables_are_configured(admin, target).await?;
+    check_running_relay_can_stream(admin, target, &inspection).await?;
+    inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
 
-    async fn lock_tables(&self, target: &RelayTarget, mode: &str) -> Result<(), Error> {
-        let tables = comma_list(target.tables_with_command());
-        let lock = format!(
-            "select postrider.displace_autovacuum(array[{}, 'postrider.captured', 'postrider.staged']::regclass[]);
-             lock table {tables} in {mode} mode",
-            comma_list(target.tables_with_command().iter().map(|table| literal(&table.to_string())))
-        );
-        self.with_timeout(
-            "lock the outbox",
-            Operation::Create,
-            LOCK_TIMEOUT,
-            self.0.client.batch_execute(&lock),
-        )
+    drop_unused_slot(admin, target).await?;
+    let catalog = preflight::inspect_catalog(admin, target).await?;
+    if catalog.slot.is_some() {
+        catalog.check_slot(target)?;
+    }
+    if catalog.publication.is_none() {
+        let name = quoted(target.publication());
+        let create =
+            format!("create publication {name} with (publish = 'insert', publish_via_partition_root = true)");
+        admin.batch(WHAT, Operation::Create, &create).await?;
+    }
+    source::create_slot(admin, target, options, on_progress).await?;
+    let result = pausing_writers(admin, || hand_over_to_slot(admin, target, &observer)).await;
+    if result.is_err() {
+        // Use the same connection: if a commit of unknown outcome is still running, this must wait for it.
+        drop_unused_slot(admin, target).await?;
+    }
+    result
+}
+
+async fn hand_over_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -> Result<(), Error> {
+    let slot = target.slot();
+    lock_tables(admin, target, "access exclusive").await?;
+    require_source_unchanged(admin, target, Source::Polling).await?;
+    let end = preflight::end_of(admin, Source::Polling, slot).await?;
+    wait_until_delivered(observer, target, Source::Polling, end).await?;
+    lock_relay_row(admin, target).await?;
+
+    preflight::inspect(admin, target).await?.check_no_gap(target)?;
+    // If the publication already had the tables, the slot holds events that polling has delivered.
+    let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
+    observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
+    let restore_skipped = save_skipped_ranges(admin, target).await?;
+    admin.execute(WHAT, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
+    let all = target.with_tables(target.tables_with_command());
+    for (table, facts) in all.tables().iter().zip(preflight::inspect_catalog(admin, &all).await?.tables) {
+        if !facts.covered {
+            admin.batch(WHAT, Operation::Create, &add_table(target, table)).await?;
+        }
+    }
+    preflight::record_slot(admin, Operation::Relay, target).await?;
+    admin.batch(WHAT, Operation::Relay, &restore_skipped).await?;
+    preflight::coverage(admin, target, Mode::Record).await?;
+    Ok(preflight::inspect(admin, target).await?.check(target)?)
+}
+
+/// Returns a statement that copies the skipped ranges to the relay's next record, because `find` relies on them. If a
+/// backfill has sent the existing rows, an empty range records that none was skipped.
+async fn save_skipped_ranges(admin: &Admin, target: &RelayTarget) -> Result<String, Error> {
+    let statement = r#"
+        select format('update postrider.relay set skipped = %L where slot = %L', coalesce(skipped,
+          case when existing_rows is not null then '[{"relation": null, "from": 0, "to": 0, "empty": true}]'::jsonb end), slot)
+        from postrider.relay where slot = $1"#;
+    let rows = admin.query(WHAT, Operation::Relay, statement, &[target.slot()]).await?;
+    Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
+}
+
+async fn lock_tables(admin: &Admin, target: &RelayTarget, mode: &str) -> Result<(), Error> {
+    let tables = comma_list(target.tables_with_command());
+    let lock = format!(
+        "select postrider.displace_autovacuum(array[{}, 'postrider.captured', 'postrider.staged']::regclass[]);
+         lock table {tables} in {mode} mode",
+        comma_list(target.tables_with_command().iter().map(|table| literal(&table.to_string())))
+    );
+    admin
+        .with_timeout("lock the outbox", Operation::Create, LOCK_TIMEOUT, admin.0.client.batch_execute(&lock))
         .await
-    }
+}
 
-    /// Fails if a concurrent command has already switched the relay.
-    async fn require_source_unchanged(&self, target: &RelayTarget, expected: Source) -> Result<(), Error> {
-        let found = self.source(target.slot()).await?;
-        if found == expected { Ok(()) } else { Err(found.unexpected(target.slot())) }
-    }
+/// Fails if a concurrent command has already switched the relay.
+async fn require_source_unchanged(
+    admin: &Admin,
+    target: &RelayTarget,
+    expected: Source,
+) -> Result<(), Error> {
+    let found = preflight::source(admin, target.slot()).await?;
+    if found == expected { Ok(()) } else { Err(found.unexpected(target.slot())) }
+}
 
-    /// Waits until no event below `end` is pending. Call it outside the transaction that holds the locks.
-    async fn wait_until_delivered(
-        &self,
-        target: &RelayTarget,
-        source: Source,
-        end: Lsn,
-    ) -> Result<(), Error> {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        // A commit record makes the server flush the WAL up to `end`.
-        self.query(WHAT, Operation::Relay, "select pg_current_xact_id()", &[]).await?;
-        while Instant::now() < deadline {
-            if self.position(&source.confirmed_sql(target.slot())).await? >= Some(end)
-                || (source == Source::Wal && self.is_idle_slot_empty(target, end).await?)
-            {
-                return Ok(());
-            }
-            sleep(POLL).await;
-        }
-        let what = format!(
-            "the relay {} did not deliver all events within {} s",
-            target.slot(),
-            CATCH_UP_TIMEOUT.as_secs()
-        );
-        let why = "the source was not switched, because new events could overtake the pending ones; start the relay, \
-            wait until it has caught up, and try again";
-        Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider status").into())
-    }
-
-    /// Whether no relay reads the slot and it has no event below `end`.
-    async fn is_idle_slot_empty(&self, target: &RelayTarget, end: Lsn) -> Result<bool, Error> {
-        let idle = "select from pg_replication_slots where slot_name = $1 and not active and pg_current_wal_flush_lsn() >= $2::pg_lsn";
-        if !self.exists(WHAT, Operation::Relay, idle, &[target.slot(), &end.to_string()]).await? {
-            return Ok(false);
-        }
-        let publication = double_quoted(target.publication());
-        match self.exists(WHAT, Operation::Replicate, NOTHING_TO_DECODE, &[target.slot(), &publication]).await
-        {
-            Err(Error::Standby { .. }) => Ok(false),
-            result => result,
-        }
-    }
-
-    /// Removes the tables from the publication, so that the slot does not repeat the first polled events. A shared
-    /// publication is left alone.
-    async fn unpublish(&self, target: &RelayTarget) -> Result<(), Error> {
-        let rows = self
-            .query(WHAT, Operation::Relay, UNSHARED_TABLES, &[target.slot(), target.publication()])
-            .await?;
-        let tables: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
-        let ours = target.tables_with_command();
-        if tables.is_empty() || !tables.iter().all(|name| name.parse().is_ok_and(|name| ours.contains(&name)))
+/// Waits until no event below `end` is pending. Call it outside the transaction that holds the locks.
+async fn wait_until_delivered(
+    admin: &Admin,
+    target: &RelayTarget,
+    source: Source,
+    end: Lsn,
+) -> Result<(), Error> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    // A commit record makes the server flush the WAL up to `end`.
+    admin.query(WHAT, Operation::Relay, "select pg_current_xact_id()", &[]).await?;
+    while Instant::now() < deadline {
+        if preflight::position(admin, &source.confirmed_sql(target.slot())).await? >= Some(end)
+            || (source == Source::Wal && is_idle_slot_empty(admin, target, end).await?)
         {
             return Ok(());
         }
-        let drop = format!(
-            "alter publication {} drop table only {}",
-            quoted(target.publication()),
-            tables.join(", only ")
-        );
-        self.batch(WHAT, Operation::Create, &drop).await
+        sleep(POLL).await;
     }
+    let what = format!(
+        "the relay {} did not deliver all events within {} s",
+        target.slot(),
+        CATCH_UP_TIMEOUT.as_secs()
+    );
+    let why = "the source was not switched, because new events could overtake the pending ones; start the relay, \
+        wait until it has caught up, and try again";
+    Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider status").into())
+}
 
-    /// Drops the slot of a polling relay, if this database has one.
-    async fn drop_unused_slot(&self, target: &RelayTarget) -> Result<(), Error> {
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        loop {
-            let inspection = self.inspect(target).await?;
-            let Some(Err(mut problem)) = inspection.poller().map(|poller| poller.check_no_slot(target))
-            else {
-                return Ok(());
-            };
-            match self.slot_drop(target.slot()).await {
-                Ok(_) => return Ok(()),
-                Err(Error::Standby { .. }) if Instant::now() < deadline => sleep(5 * POLL).await,
-                Err(error) => {
-                    problem.why = format!("it retains WAL until you drop it; failed to {error}");
-                    return Err(problem.into());
-                }
+/// Whether no relay reads the slot and it has no event below `end`.
+async fn is_idle_slot_empty(admin: &Admin, target: &RelayTarget, end: Lsn) -> Result<bool, Error> {
+    let idle = "select from pg_replication_slots where slot_name = $1 and not active and pg_current_wal_flush_lsn() >= $2::pg_lsn";
+    if !admin.exists(WHAT, Operation::Relay, idle, &[target.slot(), &end.to_string()]).await? {
+        return Ok(false);
+    }
+    let publication = double_quoted(target.publication());
+    match admin.exists(WHAT, Operation::Replicate, NOTHING_TO_DECODE, &[target.slot(), &publication]).await {
+        Err(Error::Standby { .. }) => Ok(false),
+        result => result,
+    }
+}
+
+/// Removes the tables from the publication, so that the slot does not repeat the first polled events. A shared
+/// publication is left alone.
+async fn unpublish(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let rows =
+        admin.query(WHAT, Operation::Relay, UNSHARED_TABLES, &[target.slot(), target.publication()]).await?;
+    let tables: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    let ours = target.tables_with_command();
+    if tables.is_empty() || !tables.iter().all(|name| name.parse().is_ok_and(|name| ours.contains(&name))) {
+        return Ok(());
+    }
+    let drop = format!(
+        "alter publication {} drop table only {}",
+        quoted(target.publication()),
+        tables.join(", only ")
+    );
+    admin.batch(WHAT, Operation::Create, &drop).await
+}
+
+/// Drops the slot of a polling relay, if this database has one.
+async fn drop_unused_slot(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let inspection = preflight::inspect(admin, target).await?;
+        let Some(Err(mut problem)) = inspection.poller().map(|poller| poller.check_no_slot(target)) else {
+            return Ok(());
+        };
+        match slot_drop(admin, target.slot()).await {
+            Ok(_) => return Ok(()),
+            Err(Error::Standby { .. }) if Instant::now() < deadline => sleep(5 * POLL).await,
+            Err(error) => {
+                problem.why = format!("it retains WAL until you drop it; failed to {error}");
+                return Err(problem.into());
             }
         }
     }
+}
 
-    /// Fails if the relay reads a table that `target` omits, because the new source would not include it.
-    async fn check_all_tables_are_configured(&self, target: &RelayTarget) -> Result<(), Error> {
-        let statement = format!("select e.value ->> 'table' from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
-             where r.slot = $1 and e.value ->> 'table' <> all ({}) and to_regclass(e.value ->> 'table') is not null", table_array(target));
-        let rows = self.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await?;
-        let Some(table) = rows.first().map(|row| row.get::<_, &str>(0)) else { return Ok(()) };
-        let what =
-            format!("the relay {} reads the table {table}, which outbox.table does not list", target.slot());
-        let why = "the source was not switched; run this command with the relay's configuration";
-        Err(FatalProblem::new(Reason::NoTable, what, why).into())
+/// Fails if the relay reads a table that `target` omits, because the new source would not include it.
+async fn check_all_tables_are_configured(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let statement = format!("select e.value ->> 'table' from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
+         where r.slot = $1 and e.value ->> 'table' <> all ({}) and to_regclass(e.value ->> 'table') is not null", table_array(target));
+    let rows = admin.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await?;
+    let Some(table) = rows.first().map(|row| row.get::<_, &str>(0)) else { return Ok(()) };
+    let what =
+        format!("the relay {} reads the table {table}, which outbox.table does not list", target.slot());
+    let why = "the source was not switched; run this command with the relay's configuration";
+    Err(FatalProblem::new(Reason::NoTable, what, why).into())
+}
+
+/// Fails if the active relay would have to stop after the switch.
+async fn check_running_relay_can_stream(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    let statement = "
+        select r.rolname::text from postrider.poller p
+        left join pg_stat_activity a on a.pid = p.holder_pid left join pg_roles r on r.oid = a.usesysid
+        where p.slot = $1 and postrider.is_leased(p) and (p.holder_pid is null or not (r.rolreplication or r.rolsuper))";
+    let rows = admin.query(WHAT, Operation::Poll, statement, &[target.slot()]).await?;
+    let why = "it could not read the WAL, so the source was not switched";
+    match rows.first().map(|row| row.get::<_, Option<&str>>(0)) {
+        Some(None) => {
+            let fix = "restart the relay with the server itself in postgres.url";
+            let what = "the running relay connects through a pooler";
+            Err(FatalProblem::new(Reason::Pooler, what, why).fix(fix).into())
+        }
+        // Managed servers grant replication in ways that the catalog does not show.
+        Some(Some(role)) if inspection.provider.is_none() => {
+            let what = format!("the running relay's role {role} may not replicate");
+            let fix = format!("alter role {} replication", quoted(role));
+            Err(FatalProblem::new(Reason::Rights, what, why).fix(fix).into())
+        }
+        _ => Ok(()),
     }
+}
 
-    /// Fails if the active relay would have to stop after the switch.
-    async fn check_running_relay_can_stream(
-        &self,
-        target: &RelayTarget,
-        inspection: &Inspection,
-    ) -> Result<(), Error> {
-        let statement = "
-            select r.rolname::text from postrider.poller p
-            left join pg_stat_activity a on a.pid = p.holder_pid left join pg_roles r on r.oid = a.usesysid
-            where p.slot = $1 and postrider.is_leased(p) and (p.holder_pid is null or not (r.rolreplication or r.rolsuper))";
-        let rows = self.query(WHAT, Operation::Poll, statement, &[target.slot()]).await?;
-        let why = "it could not read the WAL, so the source was not switched";
-        match rows.first().map(|row| row.get::<_, Option<&str>>(0)) {
-            Some(None) => {
-                let fix = "restart the relay with the server itself in postgres.url";
-                let what = "the running relay connects through a pooler";
-                Err(FatalProblem::new(Reason::Pooler, what, why).fix(fix).into())
-            }
-            // Managed servers grant replication in ways that the catalog does not show.
-            Some(Some(role)) if inspection.provider.is_none() => {
-                let what = format!("the running relay's role {role} may not replicate");
-                let fix = format!("alter role {} replication", quoted(role));
-                Err(FatalProblem::new(Reason::Rights, what, why).fix(fix).into())
-            }
-            _ => Ok(()),
+/// A PostgreSQL 18 publication can send generated columns, but polling does not.
+async fn check_no_generated_column(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    for (outbox, table) in
+        source::outboxes(admin, target, target.mapping()).await?.iter().zip(&inspection.tables)
+    {
+        let mut required = target.columns().iter().filter(|name| table.columns.contains(name));
+        if let Some(name) = required.find(|name| outbox.find_column(name).is_none()) {
+            let what = format!("the column {name:?} of the table {} is generated", outbox.name);
+            let why = "polling does not send generated columns; make it an ordinary column first";
+            return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
         }
     }
-
-    /// A PostgreSQL 18 publication can send generated columns, but polling does not.
-    async fn check_no_generated_column(
-        &self,
-        target: &RelayTarget,
-        inspection: &Inspection,
-    ) -> Result<(), Error> {
-        for (outbox, table) in self.outboxes(target, target.mapping()).await?.iter().zip(&inspection.tables) {
-            let mut required = target.columns().iter().filter(|name| table.columns.contains(name));
-            if let Some(name) = required.find(|name| outbox.find_column(name).is_none()) {
-                let what = format!("the column {name:?} of the table {} is generated", outbox.name);
-                let why = "polling does not send generated columns; make it an ordinary column first";
-                return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

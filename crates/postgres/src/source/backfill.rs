@@ -8,7 +8,7 @@
 //! A copied row keeps its number, and therefore its `postrider_position`, across restarts. That position
 //! sorts after everything streamed earlier and before everything streamed later.
 
-mod captured;
+pub(crate) mod captured;
 pub(crate) mod delivered_before;
 mod evidence;
 pub(crate) mod frames;
@@ -17,18 +17,20 @@ pub(crate) mod outbox_table;
 pub(crate) mod published_column;
 mod reader;
 pub(crate) mod records;
-mod selection;
+pub(crate) mod selection;
 
 use std::time::Duration;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight;
 use crate::preflight::coverage::gap::update_gaps;
 use crate::preflight::inspect::Inspection;
 use crate::source::backfill::delivered_before::DeliveredBefore;
-use crate::source::backfill::outbox_table::Outbox;
-use crate::source::wal::create_slot::SlotOptions;
+use crate::source::backfill::outbox_table::{Outbox, create_helper_functions};
+use crate::source::backfill::selection::select_rows;
+use crate::source::wal::create_slot::{SlotOptions, create_slot_exporting};
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
@@ -96,245 +98,243 @@ pub(crate) fn slot_already_exists(target: &RelayTarget) -> FatalProblem {
         .fix("postrider init --existing publish")
 }
 
-impl Admin {
-    /// Counts all outbox rows, and as `sent` those that the backfill would skip.
-    pub async fn count_backfill(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-    ) -> Result<BackfillProgress, Error> {
-        let selection = self.select_rows(target, backfill).await?;
-        let (rows, all) = self.count_rows(&selection, |_| "true".to_owned()).await?;
-        Ok(BackfillProgress { rows: all, sent: all - rows })
-    }
+/// Counts all outbox rows, and as `sent` those that the backfill would skip.
+pub async fn count_backfill(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+) -> Result<BackfillProgress, Error> {
+    let selection = select_rows(admin, target, backfill).await?;
+    let (rows, all) = count_rows(admin, &selection, |_| "true".to_owned()).await?;
+    Ok(BackfillProgress { rows: all, sent: all - rows })
+}
 
-    /// Counts the rows that the backfill would send, and those of them that were probably delivered before.
-    #[doc(hidden)]
-    pub async fn measure_backfill(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-    ) -> Result<(u64, u64), Error> {
-        let selection = self.select_rows(target, backfill).await?;
-        let delivered = |outbox: &Outbox| {
-            format!("({}) and ({})", selection.condition(outbox), selection.probably_delivered(outbox))
-        };
-        self.count_rows(&selection, delivered).await
-    }
+/// Counts the rows that the backfill would send, and those of them that were probably delivered before.
+pub async fn measure_backfill(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+) -> Result<(u64, u64), Error> {
+    let selection = select_rows(admin, target, backfill).await?;
+    let delivered = |outbox: &Outbox| {
+        format!("({}) and ({})", selection.condition(outbox), selection.probably_delivered(outbox))
+    };
+    count_rows(admin, &selection, delivered).await
+}
 
-    /// Counts the selected rows, and the rows that satisfy `other`.
-    async fn count_rows(
-        &self,
-        selection: &Selection,
-        other: impl Fn(&Outbox) -> String,
-    ) -> Result<(u64, u64), Error> {
-        let mut counts = (0, 0);
-        for outbox in &selection.outboxes {
-            let statement = format!(
-                "select count(*) filter (where {}), count(*) filter (where {}) from {} o",
-                selection.condition(outbox),
-                other(outbox),
-                outbox.from()
-            );
-            let counted = self.scan(&statement).await?;
-            counts.0 += counted.get::<_, i64>(0).cast_unsigned();
-            counts.1 += counted.get::<_, i64>(1).cast_unsigned();
-        }
-        Ok(counts)
-    }
-
-    /// Whether the table lacks the evidence to send some aggregate's rows in commit order.
-    #[doc(hidden)]
-    pub async fn is_backfill_order_approximate(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-    ) -> Result<bool, Error> {
-        let selection = self.select_rows(target, backfill).await?;
-        let rows = order::in_order(&selection.outboxes, |outbox| selection.condition(outbox));
-        Ok(self.scan(&format!("select exists (select from ({rows}) e where e.approximate)")).await?.get(0))
-    }
-
-    /// Runs a query that reads the outbox tables and returns one row.
-    async fn scan(&self, statement: &str) -> Result<tokio_postgres::Row, Error> {
-        self.create_helper_functions("count the outbox", statement).await?;
-        let row = self.0.client.query_typed_one(statement, &[]);
-        self.with_timeout("count the outbox", Operation::Backfill, COPY_TIMEOUT, row).await
-    }
-
-    /// Creates the slot, then copies the older rows and records the slot in one transaction.
-    pub(crate) async fn create_slot_with_backfill(
-        &self,
-        target: &RelayTarget,
-        options: SlotOptions,
-        backfill: &Backfill,
-        on_progress: &mut (dyn FnMut(Progress) + Send),
-    ) -> Result<(), Error> {
-        // EXPLAIN reveals missing privileges before the slot is created.
-        let selection = self.select_rows(target, backfill).await?;
-        let copy_statement = self.copy_statement(target, &selection);
-        self.create_helper_functions(COPY_ROWS, &copy_statement).await?;
-        self.batch(COPY_ROWS, Operation::Backfill, &format!("explain {copy_statement}")).await?;
-        // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
-        let marker = format!(
-            "delete from postrider.existing where slot = {slot};
-             insert into postrider.existing (slot, number, outbox, cells) values ({slot}, 0, 0, '{{}}')",
-            slot = literal(target.slot())
+/// Counts the selected rows, and the rows that satisfy `other`.
+async fn count_rows(
+    admin: &Admin,
+    selection: &Selection,
+    other: impl Fn(&Outbox) -> String,
+) -> Result<(u64, u64), Error> {
+    let mut counts = (0, 0);
+    for outbox in &selection.outboxes {
+        let statement = format!(
+            "select count(*) filter (where {}), count(*) filter (where {}) from {} o",
+            selection.condition(outbox),
+            other(outbox),
+            outbox.from()
         );
-        self.batch("start the backfill", Operation::Backfill, &marker).await?;
-        let (exporter, snapshot) = self.create_slot_exporting(target, options, on_progress).await?;
-        let connection = self.second_connection().await?;
-        let begin =
-            format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
-        connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
-        drop(exporter);
-        let rows = connection.commit_backfill(target, backfill, true, "slot_lsn - 1").await?;
-        on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
-        Ok(())
+        let counted = scan(admin, &statement).await?;
+        counts.0 += counted.get::<_, i64>(0).cast_unsigned();
+        counts.1 += counted.get::<_, i64>(1).cast_unsigned();
     }
+    Ok(counts)
+}
 
-    /// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
-    pub async fn backfill_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        self.backfill_slot(target, backfill, false).await
-    }
+/// Whether the table lacks the evidence to send some aggregate's rows in commit order.
+pub async fn is_backfill_order_approximate(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+) -> Result<bool, Error> {
+    let selection = select_rows(admin, target, backfill).await?;
+    let rows = order::in_order(&selection.outboxes, |outbox| selection.condition(outbox));
+    Ok(scan(admin, &format!("select exists (select from ({rows}) e where e.approximate)")).await?.get(0))
+}
 
-    /// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set.
-    pub(crate) async fn backfill_slot(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-        record_slot: bool,
-    ) -> Result<u64, Error> {
-        let connection = self.second_connection().await?;
-        connection.batch(COPY_ROWS, Operation::Backfill, "begin isolation level repeatable read").await?;
-        // The position is unique, because no commit record starts one byte before the end of the WAL.
-        connection.commit_backfill(target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
-    }
+/// Runs a query that reads the outbox tables and returns one row.
+async fn scan(admin: &Admin, statement: &str) -> Result<tokio_postgres::Row, Error> {
+    create_helper_functions(admin, "count the outbox", statement).await?;
+    let row = admin.0.client.query_typed_one(statement, &[]);
+    admin.with_timeout("count the outbox", Operation::Backfill, COPY_TIMEOUT, row).await
+}
 
-    /// Copies the rows, records the backfill at the SQL expression `position`, and commits.
-    ///
-    /// The open transaction is REPEATABLE READ, so it fails if another session records a gap in the meantime.
-    async fn commit_backfill(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-        record_slot: bool,
-        position: &str,
-    ) -> Result<u64, Error> {
-        let selection = self.select_rows(target, backfill).await?;
-        let rows = self.copy_rows(target, &selection).await?;
-        let update = |columns: &str| {
-            format!("update postrider.relay set {columns} where slot = {}", literal(target.slot()))
-        };
-        let mut statements =
-            vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
-        if record_slot {
-            self.record_slot(Operation::Backfill, target).await?;
-            // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
-            statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
-                Some(xid) => update(&format!("confirmed_xid = {}", literal(xid))),
-                None => update("confirmed_xid = null, confirmed_at = null"),
-            });
-        }
-        statements.push(if selection.has_coverage {
-            update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true")
-        } else {
-            update("gap_from = null, gap_to = null")
+/// Creates the slot, then copies the older rows and records the slot in one transaction.
+pub(crate) async fn create_slot_with_backfill(
+    admin: &Admin,
+    target: &RelayTarget,
+    options: SlotOptions,
+    backfill: &Backfill,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    // EXPLAIN reveals missing privileges before the slot is created.
+    let selection = select_rows(admin, target, backfill).await?;
+    let copy_statement = copy_statement(admin, target, &selection);
+    create_helper_functions(admin, COPY_ROWS, &copy_statement).await?;
+    admin.batch(COPY_ROWS, Operation::Backfill, &format!("explain {copy_statement}")).await?;
+    // If the process dies before the slot is recorded, this marker shows that the backfill is incomplete.
+    let marker = format!(
+        "delete from postrider.existing where slot = {slot};
+         insert into postrider.existing (slot, number, outbox, cells) values ({slot}, 0, 0, '{{}}')",
+        slot = literal(target.slot())
+    );
+    admin.batch("start the backfill", Operation::Backfill, &marker).await?;
+    let (exporter, snapshot) = create_slot_exporting(admin, target, options, on_progress).await?;
+    let connection = admin.second_connection().await?;
+    let begin =
+        format!("begin isolation level repeatable read; set transaction snapshot {}", literal(&snapshot));
+    connection.batch("import the slot's snapshot", Operation::Backfill, &begin).await?;
+    drop(exporter);
+    let rows = commit_backfill(&connection, target, backfill, true, "slot_lsn - 1").await?;
+    on_progress(Progress::Object { object: format!("list of {rows} existing rows"), created: true });
+    Ok(())
+}
+
+/// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
+pub(crate) async fn backfill_gap(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+) -> Result<u64, Error> {
+    backfill_slot(admin, target, backfill, false).await
+}
+
+/// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set.
+pub(crate) async fn backfill_slot(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+    record_slot: bool,
+) -> Result<u64, Error> {
+    let connection = admin.second_connection().await?;
+    connection.batch(COPY_ROWS, Operation::Backfill, "begin isolation level repeatable read").await?;
+    // The position is unique, because no commit record starts one byte before the end of the WAL.
+    commit_backfill(&connection, target, backfill, record_slot, "pg_current_wal_insert_lsn() - 1").await
+}
+
+/// Copies the rows, records the backfill at the SQL expression `position`, and commits.
+///
+/// The open transaction is REPEATABLE READ, so it fails if another session records a gap in the meantime.
+async fn commit_backfill(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+    record_slot: bool,
+    position: &str,
+) -> Result<u64, Error> {
+    let selection = select_rows(admin, target, backfill).await?;
+    let rows = copy_rows(admin, target, &selection).await?;
+    let update = |columns: &str| {
+        format!("update postrider.relay set {columns} where slot = {}", literal(target.slot()))
+    };
+    let mut statements =
+        vec![update(&format!("existing_rows = {rows}, existing_sent = 0, existing_lsn = {position}"))];
+    if record_slot {
+        preflight::record_slot(admin, Operation::Backfill, target).await?;
+        // Keep the old checkpoint, in case this slot is also lost before the backfill finishes.
+        statements.push(match backfill.delivered.as_ref().and_then(DeliveredBefore::transaction) {
+            Some(xid) => update(&format!("confirmed_xid = {}", literal(xid))),
+            None => update("confirmed_xid = null, confirmed_at = null"),
         });
-        self.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
-        Ok(rows)
     }
+    statements.push(if selection.has_coverage {
+        update_gaps(target.slot(), r#"g || '{"copied": true}'"#, "true")
+    } else {
+        update("gap_from = null, gap_to = null")
+    });
+    admin.batch("record the backfill", Operation::Backfill, &(statements.join("; ") + "; commit")).await?;
+    Ok(rows)
+}
 
-    /// Stores each table's column list and copies the rows in order, using the open transaction's snapshot.
-    async fn copy_rows(&self, target: &RelayTarget, selection: &Selection) -> Result<u64, Error> {
-        let slot = literal(target.slot());
-        let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
-        let describe = |(number, outbox): (usize, &Outbox)| {
-            format!(
-                "insert into postrider.existing values
-                   ({slot}, -{number}, {}, array[{}]::bigint[]::oid[], array[{}]::bytea[])",
-                outbox.oid,
-                outbox.type_ids(),
-                comma_list(outbox.names().map(text))
-            )
-        };
-        let delete = format!("delete from postrider.existing where slot = {slot}");
-        let statements: Vec<String> =
-            [delete].into_iter().chain(selection.outboxes.iter().enumerate().map(describe)).collect();
-        let statements = statements.join("; ");
-        self.batch("describe the outbox", Operation::Backfill, &statements).await?;
-        self.run_copy(&self.copy_statement(target, selection)).await
-    }
-
-    /// Runs an INSERT that reads the outbox tables, and returns the number of rows.
-    async fn run_copy(&self, statement: &str) -> Result<u64, Error> {
-        self.create_helper_functions(COPY_ROWS, statement).await?;
-        let rows = self.0.client.execute_typed(statement, &[]);
-        self.with_timeout(COPY_ROWS, Operation::Backfill, COPY_TIMEOUT, rows).await
-    }
-
-    /// Executes `sql` with the long copy timeout, because it may modify every row of the backfill.
-    async fn update_copies(&self, what: &str, sql: &str) -> Result<(), Error> {
-        self.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, self.0.client.batch_execute(sql)).await
-    }
-
-    /// The statement that copies the rows.
-    fn copy_statement(&self, target: &RelayTarget, selection: &Selection) -> String {
-        let slot = literal(target.slot());
-        let copy = |outbox: &Outbox| {
-            format!(
-                "select {slot}, e.number, e.outbox, {}
-                 from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
-                outbox.bytes(self.0.encoding),
-                outbox.from(),
-                outbox.oid
-            )
-        };
-        let copies: Vec<String> = selection.outboxes.iter().map(copy).collect();
+/// Stores each table's column list and copies the rows in order, using the open transaction's snapshot.
+async fn copy_rows(admin: &Admin, target: &RelayTarget, selection: &Selection) -> Result<u64, Error> {
+    let slot = literal(target.slot());
+    let text = |text: &str| format!("convert_to({}, 'UTF8')", literal(text));
+    let describe = |(number, outbox): (usize, &Outbox)| {
         format!(
-            "with e as materialized ({})
-             insert into postrider.existing (slot, number, outbox, cells) {}",
-            order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
-            copies.join(" union all ")
+            "insert into postrider.existing values
+               ({slot}, -{number}, {}, array[{}]::bigint[]::oid[], array[{}]::bytea[])",
+            outbox.oid,
+            outbox.type_ids(),
+            comma_list(outbox.names().map(text))
         )
-    }
+    };
+    let delete = format!("delete from postrider.existing where slot = {slot}");
+    let statements: Vec<String> =
+        [delete].into_iter().chain(selection.outboxes.iter().enumerate().map(describe)).collect();
+    let statements = statements.join("; ");
+    admin.batch("describe the outbox", Operation::Backfill, &statements).await?;
+    run_copy(admin, &copy_statement(admin, target, selection)).await
+}
 
-    /// Whether `postrider.existing` holds rows for this slot.
-    #[doc(hidden)]
-    pub async fn has_started_backfill(&self, target: &RelayTarget) -> Result<bool, Error> {
-        // The table is usually empty, and reading its size needs no privilege.
-        let used = "select where pg_relation_size('postrider.existing') > 0";
-        if !self.exists("check for a backfill", Operation::Backfill, used, &[]).await? {
-            return Ok(false);
-        }
-        let statement = "select from postrider.existing where slot = $1 limit 1";
-        self.exists("check for a backfill", Operation::Backfill, statement, &[target.slot()]).await
-    }
+/// Runs an INSERT that reads the outbox tables, and returns the number of rows.
+async fn run_copy(admin: &Admin, statement: &str) -> Result<u64, Error> {
+    create_helper_functions(admin, COPY_ROWS, statement).await?;
+    let rows = admin.0.client.execute_typed(statement, &[]);
+    admin.with_timeout(COPY_ROWS, Operation::Backfill, COPY_TIMEOUT, rows).await
+}
 
-    /// Deletes the copied rows of an earlier slot of the same name.
-    pub(crate) async fn delete_backfill(&self, target: &RelayTarget) -> Result<(), Error> {
-        let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
-        self.update_copies("delete the backfill of an earlier slot", &delete).await
-    }
+/// Executes `sql` with the long copy timeout, because it may modify every row of the backfill.
+async fn update_copies(admin: &Admin, what: &str, sql: &str) -> Result<(), Error> {
+    admin.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, admin.0.client.batch_execute(sql)).await
+}
 
-    /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
-    /// progress it had made.
-    pub async fn finish_backfill(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
-        let inspection = self.inspect(target).await?;
-        let Some(sent) = inspection.backfill() else { return Ok(None) };
-        let slot = literal(target.slot());
-        let close_gaps = inspection
-            .has_coverage
-            .then(|| update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#));
-        let close_gaps = close_gaps.unwrap_or_default();
-        let statements = format!(
-            "begin;
-             {close_gaps};
-             update postrider.relay set existing_rows = existing_sent where slot = {slot};
-             delete from postrider.existing where slot = {slot};
-             commit"
-        );
-        self.update_copies("finish the backfill", &statements).await?;
-        Ok(Some(sent))
+/// The statement that copies the rows.
+fn copy_statement(admin: &Admin, target: &RelayTarget, selection: &Selection) -> String {
+    let slot = literal(target.slot());
+    let copy = |outbox: &Outbox| {
+        format!(
+            "select {slot}, e.number, e.outbox, {}
+             from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+            outbox.bytes(admin.0.encoding),
+            outbox.from(),
+            outbox.oid
+        )
+    };
+    let copies: Vec<String> = selection.outboxes.iter().map(copy).collect();
+    format!(
+        "with e as materialized ({})
+         insert into postrider.existing (slot, number, outbox, cells) {}",
+        order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+        copies.join(" union all ")
+    )
+}
+
+/// Whether `postrider.existing` holds rows for this slot.
+pub async fn has_started_backfill(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+    // The table is usually empty, and reading its size needs no privilege.
+    let used = "select where pg_relation_size('postrider.existing') > 0";
+    if !admin.exists("check for a backfill", Operation::Backfill, used, &[]).await? {
+        return Ok(false);
     }
+    let statement = "select from postrider.existing where slot = $1 limit 1";
+    admin.exists("check for a backfill", Operation::Backfill, statement, &[target.slot()]).await
+}
+
+/// Deletes the copied rows of an earlier slot of the same name.
+pub(crate) async fn delete_backfill(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
+    update_copies(admin, "delete the backfill of an earlier slot", &delete).await
+}
+
+/// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
+/// progress it had made.
+pub async fn finish_backfill(admin: &Admin, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
+    let inspection = preflight::inspect(admin, target).await?;
+    let Some(sent) = inspection.backfill() else { return Ok(None) };
+    let slot = literal(target.slot());
+    let close_gaps =
+        inspection.has_coverage.then(|| update_gaps(target.slot(), "g", r#"not g @> '{"copied": true}'"#));
+    let close_gaps = close_gaps.unwrap_or_default();
+    let statements = format!(
+        "begin;
+         {close_gaps};
+         update postrider.relay set existing_rows = existing_sent where slot = {slot};
+         delete from postrider.existing where slot = {slot};
+         commit"
+    );
+    update_copies(admin, "finish the backfill", &statements).await?;
+    Ok(Some(sent))
 }

@@ -1,9 +1,7 @@
 //! Continuing with a slot after a crash, a promotion, an upgrade or a restore.
 
 pub(crate) mod adopt;
-mod dropped_schema;
+pub(crate) mod dropped_schema;
 pub(crate) mod history;
 pub(crate) mod lock;
-pub(crate) mod lost_discards;
 pub(crate) mod proof;
-mod restore;

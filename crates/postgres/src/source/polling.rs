@@ -6,7 +6,6 @@
 //! relay therefore keeps its lease.
 
 pub(crate) mod lease;
-mod own_tables;
 mod reader;
 mod record;
 mod rounds;

@@ -5,7 +5,7 @@ pub(crate) mod create_slot;
 pub(crate) mod frame;
 pub(crate) mod progress;
 mod receiver;
-mod skip_undecodable;
+pub(crate) mod skip_undecodable;
 pub(crate) mod slot_stream;
 pub(crate) mod unsendable;
 pub(crate) mod watchdog;

@@ -11,7 +11,6 @@ use crate::sql::quote::comma_list;
 use crate::sql::text::{Sql, sql};
 
 /// The column `state`.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowState {
     /// The event has failed.
@@ -22,8 +21,11 @@ pub enum RowState {
     Waiting,
     /// The event is not due yet.
     Scheduled,
+    /// The broker has confirmed the event.
     Delivered,
+    /// An operator has given up on the event.
     Discarded,
+    /// The scheduled event was cancelled.
     Cancelled,
 }
 

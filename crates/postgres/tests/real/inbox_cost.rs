@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use postrider_postgres::{InboxFilter, Prunable, prune_inbox};
+use postrider_postgres::internal::prune::prune_inbox;
+use postrider_postgres::{InboxFilter, Prunable};
 
 use crate::support::TestEnv;
 

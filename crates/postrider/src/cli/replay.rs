@@ -1,7 +1,7 @@
 //! Arguments of `postrider replay`.
 
 use clap::Args;
-use postrider_postgres::ReplayTo;
+use postrider_postgres::internal::ReplayTo;
 
 use super::events::EventFilter;
 use super::{Output, WaitArgs};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use postrider_postgres::{
-    Admin, BackfillProgress, Error, Recovery, RelayTarget, RowState, SlotRepair, Source, stored_backfill_rows,
-};
+use postrider_postgres::internal::source::stored_backfill_rows;
+use postrider_postgres::internal::{RowState, preflight, source};
+use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
 use postrider_relay::Ignored;
 
 use super::failure;
@@ -37,7 +37,7 @@ pub(super) fn driver(config: &Config, policy: Policy, creation: SlotCreation) ->
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
-    let inspection = admin.inspect(target).await?;
+    let inspection = preflight::inspect(admin, target).await?;
     let Some(BackfillProgress { rows, sent }) = inspection.backfill() else {
         return Ok(ExitCode::SUCCESS);
     };
@@ -50,7 +50,7 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             result = run_source(config, source, Arc::clone(&health_state)) => result?,
             never = show_progress(&health_state, rows) => match never {},
         }
-        if admin.confirmed(target).await? < Some(end) {
+        if preflight::confirmed(admin, target).await? < Some(end) {
             return Ok(failure("some existing rows are still pending; postrider run delivers them"));
         }
     } else if sent < rows {
@@ -59,11 +59,11 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
             never = show_progress(&health_state, rows - sent) => match never {},
         }
     }
-    if let Some(now) = admin.inspect(target).await?.backfill().filter(|now| !now.is_all()) {
+    if let Some(now) = preflight::inspect(admin, target).await?.backfill().filter(|now| !now.is_all()) {
         let advice = "run the same command again to send the rest";
         return Ok(failure(&format!("{} of {rows} existing rows are sent; {advice}", now.sent)));
     }
-    admin.finish_backfill(target).await?;
+    source::finish_backfill(admin, target).await?;
     report_rows(admin, target, rows, filtered(&health_state)).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -97,7 +97,7 @@ pub(super) async fn repair(
     recovery: &Recovery,
     driver: &Driver,
 ) -> anyhow::Result<ExitCode> {
-    let is_approximate = admin.is_backfill_order_approximate(target, &recovery.backfill).await?;
+    let is_approximate = source::is_backfill_order_approximate(admin, target, &recovery.backfill).await?;
     let holder = match driver.run(admin, target, None).await {
         Ok((Step::Stop, seen)) => return Err(seen.into_error().into()),
         Ok((Step::StandBy(holder), _)) => Some(holder.pid()),
@@ -123,14 +123,14 @@ pub(super) async fn drain_slot(
     admin: &Admin,
     target: &RelayTarget,
 ) -> anyhow::Result<ExitCode> {
-    let end = admin.inspect(target).await?.wal_lsn;
+    let end = preflight::inspect(admin, target).await?.wal_lsn;
     run_source(
         config,
         replication(config, Policy::Run { source: Source::Wal, auto: false })?.until(end),
         Arc::new(HealthState::new()),
     )
     .await?;
-    if admin.confirmed(target).await? < Some(end) {
+    if preflight::confirmed(admin, target).await? < Some(end) {
         return Ok(failure("the slot still holds events; postrider run delivers them"));
     }
     print(&format!("slot {}: kept, and delivered up to {end}\n", target.slot()))?;

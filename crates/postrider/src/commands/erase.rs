@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, EventFilter};
+use postrider_postgres::Admin;
+use postrider_postgres::internal::{EventFilter, operator, preflight};
 use serde::Serialize;
 
 use super::{connect, failure, selection, unconfirmed};
@@ -33,13 +34,16 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
     let (admin, target) = (connect(config).await?, build::target(config)?);
-    admin.require_current_schema().await?;
+    preflight::require_current_schema(&admin).await?;
     // The outbox is first, so that no backfill or replay copies a row afterwards.
     let mut rows: BTreeMap<_, _> =
-        admin.erase_rows(&target, &config.outbox.columns(), &filter, !args.yes).await?.into_iter().collect();
+        operator::erase_rows(&admin, &target, &config.outbox.columns(), &filter, !args.yes)
+            .await?
+            .into_iter()
+            .collect();
     let wait = Duration::from_secs(args.wait);
     let mut behind = if args.yes { wait_for_relays(&admin, wait).await? } else { Vec::new() };
-    let (stored, discarded, withdrawal) = admin.erase_stored(&target, &filter, !args.yes).await?;
+    let (stored, discarded, withdrawal) = operator::erase_stored(&admin, &target, &filter, !args.yes).await?;
     if args.yes && behind.is_empty() {
         behind = withdrawal.wait(&admin, &target, wait).await?;
     }
@@ -75,8 +79,8 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
 /// Returns the relays that have not passed the committed events within `limit`.
 async fn wait_for_relays(admin: &Admin, limit: Duration) -> anyhow::Result<Vec<String>> {
     let (deadline, mut behind) = (Instant::now() + limit, Vec::new());
-    for (slot, end) in admin.relay_ends().await? {
-        while !admin.has_passed(&slot, end).await? {
+    for (slot, end) in operator::relay_ends(admin).await? {
+        while !operator::has_passed(admin, &slot, end).await? {
             if Instant::now() >= deadline {
                 behind.push(slot);
                 break;

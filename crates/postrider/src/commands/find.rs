@@ -17,6 +17,7 @@ use crate::output::payload::Payload;
 use crate::output::shell::quoted;
 use crate::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use crate::output::{notice, print, print_json};
+use postrider_postgres::internal::operator;
 
 /// Where an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -92,7 +93,8 @@ pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCod
     let (target, admin) = (build::target(config)?, connect(config).await?);
     let filter = selection::resolve(&admin, &args.filter).await?;
     // One extra event shows whether the limit truncates the result.
-    let found = admin.find_events(&target, &config.outbox.columns(), &filter, args.limit + 1).await?;
+    let found =
+        operator::find_events(&admin, &target, &config.outbox.columns(), &filter, args.limit + 1).await?;
     let mut events = events::collect(&admin, config, &found, args.payload).await?;
     let omitted = events.len().saturating_sub(args.limit as usize);
     events.drain(..omitted);

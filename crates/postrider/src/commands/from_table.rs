@@ -4,6 +4,7 @@ mod guess;
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::operator;
 use postrider_postgres::{TableName, TableSample};
 
 use super::{connect, exit_code};
@@ -22,7 +23,7 @@ const SIGNATURES: [(&str, &str); 2] = [("cap", "StatusName"), ("watermill", "off
 /// Exits with 1 if the user has to decide something before the configuration works.
 pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
-    let mut table = admin.describe_table(name).await?;
+    let mut table = operator::describe_table(&admin, name).await?;
     let mut proposal = Proposal::default();
     proposal.set("table", name.to_string(), "");
     if let Some((preset, has_due)) = matching_preset(&table) {
@@ -32,7 +33,7 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
             proposal.guess_due(&table);
         }
     } else {
-        if let Err(error) = admin.read_recent_rows(&mut table, SAMPLE_ROWS).await {
+        if let Err(error) = operator::read_recent_rows(&admin, &mut table, SAMPLE_ROWS).await {
             notice(&format!("using only column names and types: {error}"));
         }
         proposal.guess(name, &table);

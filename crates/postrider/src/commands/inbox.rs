@@ -8,7 +8,8 @@ mod show_deferred;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::deferred::{PAGE, Selection, oldest_first};
+use postrider_postgres::internal::deferred::{PAGE, Selection, oldest_first};
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRecord, Prunable};
 
 use crate::cli::{Inbox, MessageSelection};
@@ -31,7 +32,7 @@ enum Target {
 
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
     let admin = &Admin::connect(&super::server(config)?.allow_pooler()).await?;
-    if !admin.has_inbox().await? {
+    if !operator::has_inbox(&admin).await? {
         bail!(NO_INBOX);
     }
     match command {
@@ -84,7 +85,7 @@ async fn resolve(admin: &Admin, messages: &MessageSelection, source: Option<&str
     };
     match (&messages.id, messages.number) {
         (Some(id), _) => {
-            let records = admin.inbox_records(&messages.consumer, id, source).await?;
+            let records = operator::inbox_records(admin, &messages.consumer, id, source).await?;
             resolve_id(admin, records, selection).await
         }
         (None, Some(number)) => Ok(Target::One(Selection { numbers: number..=number, ..selection })),

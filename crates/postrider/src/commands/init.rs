@@ -3,9 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{
-    Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Skipped, Source,
-};
+use postrider_postgres::internal::{Skipped, preflight, setup, source};
+use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
 
 use super::backfill;
 use super::setup_progress::print_progress;
@@ -21,9 +20,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         let admin = Admin::connect(&server.allow_pooler()).await?;
         check_subscribers(init, &admin, None).await?;
         if init.dry_run {
-            print_plan(&admin.inbox_plan().await?)?;
+            print_plan(&setup::inbox_plan(&admin).await?)?;
         } else {
-            admin.init_inbox(&mut |progress| print_progress(&progress)).await?;
+            setup::init_inbox(&admin, &mut |progress| print_progress(&progress)).await?;
             warn_about_backups(&admin).await?;
             print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
         }
@@ -34,15 +33,16 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let options = init.creation.options();
     let publishes = init.existing == Some(cli::Existing::Publish);
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };
-    let recorded = admin.source(target.slot()).await?;
+    let recorded = preflight::source(&admin, target.slot()).await?;
     let source = choose_source(init, &admin, &target, recorded).await?;
     if source == Source::Polling {
         build::check_polling(config).map_err(postrider_postgres::Error::from)?;
     }
     report::add("source", source);
     check_subscribers(init, &admin, Some((&target, source))).await?;
-    let is_new = !admin.inspect(&target).await.is_ok_and(|inspection| inspection.record.is_some());
-    let switches = source != recorded && admin.inspect(&target).await?.record.is_some();
+    let is_new =
+        !preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_some());
+    let switches = source != recorded && preflight::inspect(&admin, &target).await?.record.is_some();
     let backfill = publishes.then_some(&rows);
     if init.dry_run {
         if switches {
@@ -62,17 +62,17 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         build::publisher(config)?;
     }
     if init.roles {
-        postrider_postgres::check_role_creation(&admin, &target, source).await?;
+        postrider_postgres::internal::setup::check_role_creation(&admin, &target, source).await?;
     }
     if init.existing == Some(cli::Existing::Skip)
-        && let Ok(inspection) = admin.inspect(&target).await
+        && let Ok(inspection) = preflight::inspect(&admin, &target).await
         && let Err(unfinished) = inspection.check_backfill_done(&target)
     {
         if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
             bail!("skip the existing rows: they are being sent (server pid {pid}); stop that process first");
         }
         Skipped::Existing.record(&admin, target.slot()).await?;
-        admin.finish_backfill(&target).await?;
+        source::finish_backfill(&admin, &target).await?;
         print(&format!("backfill abandoned: {}\n", unfinished.what))?;
     }
     if publishes && source == Source::Polling && recorded == Source::Wal {
@@ -81,23 +81,23 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let on_progress = &mut |progress| print_progress(&progress);
     match source {
         _ if switches => switch(config, init, &admin, &target, source).await?,
-        Source::Polling => admin.init_polling(&target, backfill, on_progress).await?,
-        Source::Wal => admin.init_with_backfill(&target, options, backfill, on_progress).await?,
+        Source::Polling => setup::init_polling(&admin, &target, backfill, on_progress).await?,
+        Source::Wal => setup::init_with_backfill(&admin, &target, options, backfill, on_progress).await?,
     }
     if is_new && !publishes {
         Skipped::Existing.record(&admin, target.slot()).await?;
     }
     // A plain init of a second relay must not remove the comment of one that polls the same table.
     if init.source == Some(cli::Source::Wal) {
-        admin.remove_polling_comments(&target).await?;
+        source::remove_polling_comments(&admin, &target).await?;
     }
     if source == Source::Polling {
-        for warning in admin.polling_warnings().await? {
+        for warning in preflight::polling_warnings(&admin).await? {
             notice(&warning.to_string());
         }
     }
     if init.roles {
-        admin.init_roles(&target, on_progress).await?;
+        setup::init_roles(&admin, &target, on_progress).await?;
     }
     warn_about_backups(&admin).await?;
     Box::pin(handle_existing_rows(config, init, &admin, target)).await
@@ -112,7 +112,9 @@ async fn check_subscribers(
     if init.subscribers_ready {
         return Ok(());
     }
-    let Some(published) = postrider_postgres::published_tables(admin, relay).await? else { return Ok(()) };
+    let Some(published) = postrider_postgres::internal::setup::published_tables(admin, relay).await? else {
+        return Ok(());
+    };
     if published.has_subscriber && !init.dry_run {
         return Err(postrider_postgres::Error::from(published.problem).into());
     }
@@ -121,7 +123,7 @@ async fn check_subscribers(
 }
 
 async fn warn_about_backups(admin: &Admin) -> anyhow::Result<()> {
-    if let Some(problem) = postrider_postgres::owner_backup_problem(admin).await? {
+    if let Some(problem) = postrider_postgres::internal::setup::owner_backup_problem(admin).await? {
         notice(&problem.to_string());
     }
     Ok(())
@@ -135,10 +137,10 @@ async fn choose_source(
     recorded: Source,
 ) -> anyhow::Result<Source> {
     // Later steps explain a failed inspection better.
-    let inspection = admin.inspect(target).await.ok();
+    let inspection = preflight::inspect(admin, target).await.ok();
     let mut dropped = None;
     if let Some(inspection) = inspection.as_ref().filter(|inspection| !inspection.schema) {
-        dropped = admin.dropped_polling_schema(target, inspection, false).await?;
+        dropped = source::dropped_polling_schema(admin, target, inspection, false).await?;
     }
     let is_new = inspection.is_some_and(|inspection| inspection.record.is_none());
     Ok(match (init.source, dropped) {
@@ -148,7 +150,9 @@ async fn choose_source(
         }
         (Some(cli::Source::Wal), _) => Source::Wal,
         (Some(cli::Source::Polling), _) | (None, Some(_)) => Source::Polling,
-        (None, None) if is_new && admin.has_polling_triggers(target.slot()).await? => Source::Polling,
+        (None, None) if is_new && preflight::has_polling_triggers(admin, target.slot()).await? => {
+            Source::Polling
+        }
         (None, None) => recorded,
     })
 }
@@ -175,13 +179,13 @@ async fn handle_existing_rows(
     admin: &Admin,
     target: RelayTarget,
 ) -> anyhow::Result<ExitCode> {
-    let inspection = admin.inspect(&target).await?;
+    let inspection = preflight::inspect(admin, &target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
     let has_added_rows = inspection.gaps().iter().any(is_added_table);
     if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
         if has_added_rows && init.existing == Some(cli::Existing::Skip) {
-            for gap in admin.dismiss_gaps(&target, is_added_table).await? {
+            for gap in setup::dismiss_gaps(admin, &target, is_added_table).await? {
                 Skipped::Gap(&gap).record(admin, target.slot()).await?;
                 print(&format!("skipped: {gap}\n"))?;
             }
@@ -224,14 +228,14 @@ async fn dry_run(
     backfill: Option<&Backfill>,
 ) -> anyhow::Result<()> {
     print_plan(&match source {
-        Source::Wal => admin.init_plan(target, init.creation.options()).await?,
-        Source::Polling => admin.polling_plan(target).await?,
+        Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
+        Source::Polling => setup::polling_plan(admin, target).await?,
     })?;
     if init.roles {
-        print_plan(&admin.roles_plan_for(target, source).await?)?;
+        print_plan(&setup::roles_plan_for(admin, target, source).await?)?;
     }
     if let Some(backfill) = backfill {
-        let count = admin.count_backfill(target, backfill).await?;
+        let count = source::count_backfill(admin, target, backfill).await?;
         let rows = count.rows - count.sent;
         let exception =
             if source == Source::Wal { "the slot already exists" } else { "the relay already polls" };
@@ -246,10 +250,10 @@ async fn require_backfill_decision(
     target: &RelayTarget,
     rows: &Backfill,
 ) -> anyhow::Result<()> {
-    if admin.inspect(target).await?.record.is_some() {
+    if preflight::inspect(admin, target).await?.record.is_some() {
         return Ok(());
     }
-    let BackfillProgress { rows, sent } = admin.count_backfill(target, rows).await?;
+    let BackfillProgress { rows, sent } = source::count_backfill(admin, target, rows).await?;
     bail!(
         "decide about the rows in which outbox.published_at is not set (currently {}): use --existing publish to \
          send them, or --existing skip to mark them without sending",

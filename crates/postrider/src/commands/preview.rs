@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{TableName, TableSample};
 use postrider_relay::internal::Item;
 use postrider_relay::{
@@ -43,7 +44,7 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
     let time = config.outbox.columns().occurred_at.column;
     let (mut entries, mut problems) = (Vec::new(), Vec::new());
     for name in target.tables() {
-        let mut table = admin.describe_table(name).await?;
+        let mut table = operator::describe_table(&admin, name).await?;
         let mismatches = column_types::check(&config.outbox, name, &table);
         problems.extend(mismatches.iter().map(|mismatch| format!("{}: {}", mismatch.what, mismatch.fix)));
         table.read_latest_rows(&admin, EpochUnit::split(&time).0, args.limit).await?;
@@ -53,7 +54,11 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
         entries.extend(map_rows(config, name, &table, args.payload)?);
     }
     problems.extend(
-        admin.inspect(&target).await?.check_columns(&target).err().map(|problem| problem.to_string()),
+        preflight::inspect(&admin, &target)
+            .await?
+            .check_columns(&target)
+            .err()
+            .map(|problem| problem.to_string()),
     );
     if args.output.json {
         print_json(&entries)?;

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::prune;
 use postrider_postgres::{Admin, Pruned};
 
 use super::unconfirmed;
@@ -16,7 +17,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     let (server, target) = (super::server(config)?, build::target(config)?);
     let retention = build::retention(config, args.older_than);
     let admin = Admin::connect(&server).await?;
-    let delivered = admin.delivered_xid(&target).await.inspect_err(|_| {
+    let delivered = prune::delivered_xid(&admin, &target).await.inspect_err(|_| {
         notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;
     let (mut tables, counts_only) = (Vec::new(), !args.yes);
@@ -24,7 +25,8 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         let mut progress = Progress::begin("batches deleted", 1);
         let mut on_progress = |done, all| progress.set_done_and_total(done, all);
         let pruned =
-            admin.outbox_prune(&target, table, &retention, delivered, counts_only, &mut on_progress).await?;
+            prune::outbox_prune(&admin, &target, table, &retention, delivered, counts_only, &mut on_progress)
+                .await?;
         drop(progress);
         if !args.output.json && (args.yes || args.dry_run) {
             print(&(line(&pruned, counts_only) + "\n"))?;
@@ -32,7 +34,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
         tables.push(pruned);
     }
     if args.yes {
-        admin.prune_cancellations(&target).await?;
+        prune::prune_cancellations(&admin, &target).await?;
     }
     if let Some(archive) = &config.prune.archive_table {
         notice(&format!("rows deleted from the outbox are kept in {archive}"));

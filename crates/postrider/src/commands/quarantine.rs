@@ -9,6 +9,7 @@ mod show;
 use std::collections::VecDeque;
 use std::process::ExitCode;
 
+use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{Admin, Filter, ParkedEvent, SubmittedRequest};
 use postrider_relay::{OperatorAction, Position};
 
@@ -27,10 +28,10 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         let admin = connect_for(config, &filter).await?;
         SubmittedRequest::check_possible(&admin, &build::target(config)?).await?;
         if remap {
-            admin.require_current_schema().await?;
-            remap::remap(&admin, config, &admin.retried_positions(slot, &filter).await?).await?;
+            preflight::require_current_schema(&admin).await?;
+            remap::remap(&admin, config, &operator::retried_positions(&admin, slot, &filter).await?).await?;
         }
-        request::report(&admin, action, &admin.submit(slot, action, &filter).await?, args).await
+        request::report(&admin, action, &operator::submit(&admin, slot, action, &filter).await?, args).await
     };
     match command {
         cli::Quarantine::List(args) => list(&connect_for(config, &args.filter()).await?, slot, args).await,
@@ -54,7 +55,7 @@ async fn connect_for(config: &Config, filter: &Filter) -> anyhow::Result<Admin> 
     for key in &filter.aggregates {
         if let Err(refusal) = selection::check_aggregates(config, std::slice::from_ref(key))
             // The lists print the name under which an event is stored, and that name finds it.
-            && !admin.has_stored_events(&config.postgres.slot, key).await?
+            && !operator::has_stored_events(&admin, &config.postgres.slot, key).await?
         {
             return Err(refusal.into());
         }
@@ -102,7 +103,8 @@ impl<'a> Pages<'a> {
         let Self { admin, slot, args, after, .. } = *self;
         // Fetch one extra row to detect whether the limit truncates the result.
         let rows = u32::try_from(POSITION_BATCH.min((args.limit - self.fetched).saturating_add(1)))?;
-        let mut found = admin.parked_positions(slot, &args.filter(), args.all_states, after, rows).await?;
+        let mut found =
+            operator::parked_positions(&admin, slot, &args.filter(), args.all_states, after, rows).await?;
         self.fetched += u64::try_from(found.len())?;
         if self.fetched > args.limit {
             found.pop();
@@ -146,7 +148,7 @@ async fn list(admin: &Admin, slot: &str, args: &cli::ListArgs) -> anyhow::Result
     let mut array = args.output.json.then(JsonArray::default);
     let mut found = 0;
     while let Some(positions) = pages.next().await? {
-        let page = admin.parked_events(slot, &positions).await?;
+        let page = operator::parked_events(admin, slot, &positions).await?;
         found += u64::try_from(page.len())?;
         match &mut array {
             Some(array) => array.print(&page)?,

@@ -5,8 +5,9 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::{Skipped, setup, source};
 use postrider_postgres::{
-    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, Skipped, SlotRepair, SourceFacts,
+    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
 };
 
 use super::{backfill, connect, exit_code, unconfirmed};
@@ -81,7 +82,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         );
     }
     if args.dry_run {
-        if admin.is_backfill_order_approximate(&target, &recovery.backfill).await? {
+        if source::is_backfill_order_approximate(&admin, &target, &recovery.backfill).await? {
             notice(backfill::APPROXIMATE_ORDER);
         }
         return Ok(ExitCode::SUCCESS);
@@ -105,7 +106,7 @@ async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow
             "these rows would never be sent, and prune could delete them; nothing was changed, add --yes to confirm",
         ));
     }
-    for gap in admin.dismiss_gaps(target, |_| true).await? {
+    for gap in setup::dismiss_gaps(admin, target, |_| true).await? {
         Skipped::Gap(&gap).record(admin, target.slot()).await?;
         report::add("dismissed", gap);
     }
@@ -115,7 +116,7 @@ async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow
 
 async fn print_plan(admin: &Admin, target: &RelayTarget, recovery: &Recovery) -> anyhow::Result<()> {
     print(&format!("found: {}\n", escape(&recovery.problem.what)))?;
-    let BackfillProgress { rows, sent } = admin.count_backfill(target, &recovery.backfill).await?;
+    let BackfillProgress { rows, sent } = source::count_backfill(admin, target, &recovery.backfill).await?;
     let selection = match &recovery.backfill.delivered {
         Some(DeliveredBefore::Gap(..)) => "in the gap".to_owned(),
         Some(DeliveredBefore::Transaction(xid)) => {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::{Admin, OutboxRow, RebuiltMessage, RelayTarget, StoredEvent};
+use postrider_postgres::internal::{OutboxRow, RebuiltMessage, StoredEvent, operator};
+use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::quarantine::{AggregateHash, StoredMessage};
 use postrider_relay::{Change, HeaderValue, Mapped, MappingSettings, Position, Role, Template};
 
@@ -63,9 +64,9 @@ pub(super) async fn rebuild(
     // The relay has accepted these events, so a status column that has changed since must not hide them.
     let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
     let mut router = route_settings(&settings).map(RowMapper::new);
-    let events = admin.stored_events_at(target.slot(), positions).await?;
+    let events = operator::stored_events_at(admin, target.slot(), positions).await?;
     let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
-    let rows = admin.outbox_rows_by_id(&target, &settings.columns, ids).await?;
+    let rows = operator::outbox_rows_by_id(admin, &target, &settings.columns, ids).await?;
     let one = |stored: &StoredEvent| {
         let result = match from_outbox(&mut mapper, stored, &rows)? {
             Some(result) => result,

@@ -7,7 +7,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, RelayTarget, ReplaySupport, Source, oldest_partition};
+use postrider_postgres::internal::prune::oldest_partition;
+use postrider_postgres::internal::{ReplaySupport, operator, preflight};
+use postrider_postgres::{Admin, RelayTarget, Source};
 use postrider_relay::{Reason, RowFilter};
 use serde::Serialize;
 
@@ -71,7 +73,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     let target = build::target(config)?;
     let admin = connect(config).await?;
     let filter = selection::resolve(&admin, &replay.filter).await?;
-    let mut found = admin.plan_replay_of(&target, &config.outbox.columns(), &filter).await?;
+    let mut found = operator::plan_replay_of(&admin, &target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => {
             let mut progress = Progress::begin("rows compared with outbox.only", found.len() as u64);
@@ -115,20 +117,24 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
         return Ok(ExitCode::SUCCESS);
     }
-    admin.check_relay_reads_requests(&target).await?;
+    operator::check_relay_reads_requests(&admin, &target).await?;
     let support = ReplaySupport::of(&admin, &target).await?;
     if support != ReplaySupport::Full && replay.queue.is_some() {
         bail!("replay to one queue: {OUTDATED_RELAY}");
     }
-    let before = admin.source_end(target.slot()).await?;
+    let before = preflight::source_end(&admin, target.slot()).await?;
     // Without a relay there is no pace to keep.
-    let window = if admin.has_active_relay(&target).await? {
+    let window = if operator::has_active_relay(&admin, &target).await? {
         Window::new(config.limits.in_flight_events, config.limits.in_flight_bytes)
     } else {
         Window::new(usize::MAX, usize::MAX)
     };
     let wait = replay.waiting.limit();
-    let id = if support == ReplaySupport::Basic { None } else { admin.start_replay(target.slot()).await? };
+    let id = if support == ReplaySupport::Basic {
+        None
+    } else {
+        operator::start_replay(&admin, target.slot()).await?
+    };
     let mut submission = Submission::new(&admin, &target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
     let mut interruption = submission.submit(&found, replay.destination()).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
@@ -145,7 +151,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             (output.scheduled, output.dropped) = (Some(submission.scheduled), Some(submission.dropped));
         }
         output.settled = Some(interruption.is_none());
-        parked = admin.parked_replay_rows(&target, before, id).await?;
+        parked = operator::parked_replay_rows(&admin, &target, before, id).await?;
         output.parked = Some(parked.iter().map(|(_, events)| events).sum());
         output.unrouted = Some(submission.unrouted);
     }
@@ -289,13 +295,13 @@ async fn explain(
             "the replay has stopped because the relay makes no progress: {submitted}. The relay still sends the \
              submitted events, unless you run postrider replay --cancel. See postrider status, then repeat the command"
         ),
-        Interruption::Stalled if admin.confirmed(target).await.is_ok_and(|lsn| lsn >= Some(submission.end)) => {
+        Interruption::Stalled if preflight::confirmed(admin, target).await.is_ok_and(|lsn| lsn >= Some(submission.end)) => {
             "all events were submitted, but some still wait for the broker to accept them. Do not repeat the command: \
              the relay keeps trying, unless you run postrider replay --cancel. See postrider status"
                 .to_owned()
         }
         Interruption::Stalled => {
-            let polls = matches!(admin.source(target.slot()).await, Ok(Source::Polling));
+            let polls = matches!(preflight::source(admin, target.slot()).await, Ok(Source::Polling));
             let position = if polls { "the confirmed position" } else { "the slot" };
             format!(
                 "the result is not known yet, because {position} has not passed the requests. Do not repeat the command: \
@@ -308,11 +314,11 @@ async fn explain(
 /// Cancels every replay that has been started for this relay.
 pub(crate) async fn cancel_replays(config: &Config, json: bool) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
-    admin.require_current_schema().await?;
+    preflight::require_current_schema(&admin).await?;
     if ReplaySupport::of(&admin, &build::target(config)?).await? == ReplaySupport::Basic {
         bail!("cancel the replays: {OUTDATED_RELAY}");
     }
-    let cancelled = admin.cancel_replay(&config.postgres.slot, None).await?;
+    let cancelled = operator::cancel_replay(&admin, &config.postgres.slot, None).await?;
     if json {
         return print_json(&ResultJson { cancelled, ..ResultJson::default() });
     }

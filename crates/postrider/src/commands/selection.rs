@@ -1,6 +1,7 @@
 //! Turns the filter options of `find` and `replay` into a query, and maps the rows that it selects.
 
-use postrider_postgres::{Admin, EventFilter, OutboxRow};
+use postrider_postgres::Admin;
+use postrider_postgres::internal::{EventFilter, OutboxRow, operator};
 use postrider_relay::internal::Item;
 use postrider_relay::{AggregateKey, Change, Frame, Mapper, MappingSettings, Position};
 
@@ -25,7 +26,7 @@ pub(super) fn check_aggregates(config: &Config, keys: &[AggregateKey]) -> Result
 pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::Result<EventFilter> {
     let resolve = async |option: &str, time: Option<&cli::Time>| {
         let Some(time) = time else { return Ok(None) };
-        let resolved = admin.resolve_time(&time.text, time.ago_s).await?.map_err(|why| {
+        let resolved = operator::resolve_time(admin, &time.text, time.ago_s).await?.map_err(|why| {
             ConfigError(format!(
                 "read {option} {:?}: {why}; a valid time is '2026-12-03 10:00 +02:00'",
                 time.text

@@ -7,9 +7,8 @@ mod adopt;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{
-    Admin, AdvanceTo, Error, Progress, Reason, Skipped, Slot, SlotOptions, Source, UnsentEvents,
-};
+use postrider_postgres::internal::{Skipped, UnsentEvents, preflight, setup};
+use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Reason, Slot, SlotOptions, Source};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
@@ -109,7 +108,7 @@ const HEADER: [&str; 11] = [
 ];
 
 async fn list(admin: &Admin, json: bool) -> anyhow::Result<ExitCode> {
-    let slots = admin.slot_list().await?;
+    let slots = setup::slot_list(admin).await?;
     if json {
         let output: Vec<SlotJson<'_>> = slots.iter().map(SlotJson::from).collect();
         return print_json(&output);
@@ -155,8 +154,9 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
             matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
         print_waiting(&progress);
     };
-    let is_new = admin.inspect(&target).await.is_ok_and(|inspection| inspection.record.is_none());
-    admin.slot_create(&target, options, &mut print_progress).await?;
+    let is_new =
+        preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_none());
+    setup::slot_create(&admin, &target, options, &mut print_progress).await?;
     if is_new {
         Skipped::Existing.record(&admin, name).await?;
     }
@@ -300,13 +300,13 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
             "prune could then delete rows that the slot {name} has not delivered{stored}; add --yes to confirm"
         )));
     }
-    if admin.source(name).await? == Source::Polling {
+    if preflight::source(admin, name).await? == Source::Polling {
         bail!(
             "forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}'); if it has stored \
              events, repeat this command afterwards to delete them"
         );
     }
-    let was_recorded = admin.slot_forget(name).await?;
+    let was_recorded = setup::slot_forget(admin, name).await?;
     // Stored events also outlive their relay after `stop_polling`, and after this command in earlier releases.
     let deleted = describe(UnsentEvents::delete(admin, name).await?);
     if !was_recorded && deleted.is_none() {
@@ -329,7 +329,7 @@ async fn change(
     let step = named.run(policy, confirmed).await?;
     let (name, action) = (named.name, if policy == Policy::Drop { "drop" } else { "advance" });
     let Some(slot) = named.found.take() else {
-        if matches!(admin.source(name).await, Ok(Source::Polling)) {
+        if matches!(preflight::source(admin, name).await, Ok(Source::Polling)) {
             bail!(
                 "{action} the slot {name}: this relay polls and has no slot; if you want to remove the relay and its \
                  triggers, run: select postrider.stop_polling('{name}')"

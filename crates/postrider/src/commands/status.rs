@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,
 };
@@ -133,8 +134,8 @@ impl Collector<'_> {
 
 /// Collects the part of the report that comes from PostgreSQL.
 async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
-    let inspection = admin.inspect(target).await?;
-    let quarantine = admin.undelivered(target.slot()).await;
+    let inspection = preflight::inspect(admin, target).await?;
+    let quarantine = operator::undelivered(admin, target.slot()).await;
     let runnable = inspection.check(target).and_then(|()| inspection.check_backfill_done(target));
     Ok(Report {
         slot: slot_status(target.slot(), &inspection),

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Payloads};
 use serde::Serialize;
 
@@ -125,7 +126,8 @@ impl Printer {
     async fn new(config: &Config, args: &Tail) -> anyhow::Result<Self> {
         let payloads = if args.payload {
             let admin = connect(config).await?;
-            let payloads = admin.payloads(&build::target(config)?, &config.outbox.columns()).await?;
+            let payloads =
+                operator::payloads(&admin, &build::target(config)?, &config.outbox.columns()).await?;
             Some((admin, payloads))
         } else {
             None
@@ -160,7 +162,9 @@ impl Printer {
 
     async fn event(&mut self, event: &Entry<'_>) -> anyhow::Result<String> {
         let payload = match (&self.payloads, &event.message_id) {
-            (Some((admin, payloads)), Some(id)) => admin.payload(payloads, id).await?.map(Payload::from),
+            (Some((admin, payloads)), Some(id)) => {
+                operator::payload(&admin, payloads, id).await?.map(Payload::from)
+            }
             _ => None,
         };
         if self.json {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Server};
 use postrider_rabbitmq::CanaryQueue;
 use tokio::task::JoinSet;
@@ -119,7 +120,7 @@ impl Canary {
                         }
                         sent = Some(Instant::now());
                         let id = format!("{}-{}", self.id_prefix, self.started.elapsed().as_micros());
-                        admin.emit_canary(&self.name, &id).await?;
+                        operator::emit_canary(&admin, &self.name, &id).await?;
                     }
                 }
                 _ = polls.tick() => {

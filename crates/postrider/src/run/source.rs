@@ -11,6 +11,7 @@ pub(crate) mod replication;
 
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::doctor;
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
@@ -142,7 +143,7 @@ pub(crate) enum NoSession {
 /// A missing column is fatal only at startup. Later, the events that need it are quarantined.
 async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<(), Error> {
     inspection.check_columns(target)?;
-    for finding in admin.check_message_ids(target).await? {
+    for finding in doctor::check_message_ids(admin, target).await? {
         warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Finds import cycles between the files of a crate.
+//! Finds import cycles between the files of a crate, and imports against the order of its folders.
 //!
 //! An import depends on the module that its path names and, for a re-export, also on the defining module.
 //! Imports from a file's ancestor modules are ignored.
@@ -16,7 +16,7 @@ type Module = Vec<String>;
 /// The longest chain of re-exports that is followed.
 const STEPS: usize = 8;
 
-/// Describes each cycle in `files`, which maps paths to source text.
+/// Describes each cycle and each misdirected import in `files`, which maps paths to source text.
 pub(super) fn violations(files: &BTreeMap<String, String>) -> Vec<String> {
     let roots = files.keys().filter(|path| is_root(path));
     roots
@@ -38,11 +38,15 @@ fn is_root(path: &str) -> bool {
 #[derive(Default)]
 struct Tree {
     files: BTreeMap<Module, (String, Imports)>,
+    /// The folders that the table in the root's documentation lists. Each may import only those before it.
+    order: Vec<String>,
 }
 
 impl Tree {
     fn of(root: &str, files: &BTreeMap<String, String>) -> Result<Self> {
-        let mut tree = Self::default();
+        let rows = files[root].lines().skip_while(|line| !line.starts_with("//! | folder |"));
+        let order = rows.filter_map(|row| Some(row.strip_prefix("//! | `")?.split_once('`')?.0.to_owned()));
+        let mut tree = Self { order: order.collect(), ..Self::default() };
         let folder = root.rsplit_once('/').map_or("", |(folder, _)| folder);
         tree.add(root, Module::new(), folder, files)?;
         Ok(tree)
@@ -67,7 +71,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Reports the shortest cycle through each file that is not part of an already reported cycle.
+    /// Reports the shortest cycle through each file that is not part of an already reported cycle, and then
+    /// the imports from later folders.
     fn violations(&self) -> Vec<String> {
         let edges: BTreeMap<_, _> = self.files.keys().map(|module| (module, self.targets(module))).collect();
         let mut named = BTreeSet::new();
@@ -77,6 +82,15 @@ impl Tree {
             let paths: Vec<&str> = cycle.iter().map(|&module| &*self.files[module].0).collect();
             violations.push(format!("{} imports itself through {}", paths[0], paths[1..].join(", then ")));
             named.extend(cycle);
+        }
+        let rank = |module: &Module| self.order.iter().position(|folder| Some(folder) == module.first());
+        for (&module, targets) in &edges {
+            let latest = targets.iter().filter_map(|&target| rank(target)).max();
+            if let Some((_, later)) = rank(module).zip(latest).filter(|(own, latest)| latest > own) {
+                let (path, folder) = (&self.files[module].0, &self.order[later]);
+                violations
+                    .push(format!("{path} imports {folder}, which comes later in the order of folders"));
+            }
         }
         violations
     }
@@ -183,6 +197,17 @@ mod tests {
                 ("c.rs", "use crate::a::A;"),
             ],
             &["c/src/a.rs imports itself through c/src/b.rs, then c/src/c.rs"],
+        );
+    }
+
+    #[test]
+    fn a_folder_imports_only_those_listed_before_it() {
+        let root =
+            ("lib.rs", "//! | folder | purpose |\n//! | `a` | x |\n//! | `b` | y |\nmod a; mod b; mod c;");
+        check(&[root, ("a.rs", "use crate::c::C;"), ("b.rs", "use crate::a::A;"), ("c.rs", "")], &[]);
+        check(
+            &[root, ("a.rs", "mod inner;"), ("a/inner.rs", "fn f() { crate::b::f() }"), ("b.rs", "")],
+            &["c/src/a/inner.rs imports b, which comes later in the order of folders"],
         );
     }
 

@@ -4,6 +4,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::preflight;
 use crate::preflight::relay_row;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_facts::SourceFacts;
@@ -30,7 +31,6 @@ from postrider.relay r where r.slot = $1";
 
 /// Whether the active relay understands the replay requests of release 0.2. An older one cannot follow or cancel a replay,
 /// and would send a replay for one queue to another.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplaySupport {
     /// It does, or no relay is active.
@@ -44,7 +44,7 @@ pub enum ReplaySupport {
 impl ReplaySupport {
     /// Since release 0.2, a relay stores the positions that it acknowledges, or else the timeline on which it polls.
     pub async fn of(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
-        let inspection = admin.inspect(target).await?;
+        let inspection = preflight::inspect(admin, target).await?;
         let stores_positions = format!(
             "select from postrider.relay r where slot = $1 and {} is not null",
             relay_row::acknowledged(admin)
@@ -66,77 +66,65 @@ impl ReplaySupport {
     }
 }
 
-impl Admin {
-    /// Returns the id of a new replay, or `None` if the schema is too old to track replays.
-    #[doc(hidden)]
-    pub async fn start_replay(&self, slot: &str) -> Result<Option<i64>, Error> {
-        if SchemaLevel::read(self).await? < SchemaLevel::SCHEDULING {
-            return Ok(None);
-        }
-        let rows = self.query("start the replay", Operation::Operate, START, &[slot]).await?;
-        Ok(rows.first().map(|row| row.get(0)))
+/// Returns the id of a new replay, or `None` if the schema is too old to track replays.
+pub async fn start_replay(admin: &Admin, slot: &str) -> Result<Option<i64>, Error> {
+    if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
+        return Ok(None);
     }
+    let rows = admin.query("start the replay", Operation::Operate, START, &[slot]).await?;
+    Ok(rows.first().map(|row| row.get(0)))
+}
 
-    /// Deletes the record of a replay that has settled, because there is nothing left to cancel.
-    #[doc(hidden)]
-    pub async fn finish_replay(&self, id: i64) -> Result<(), Error> {
-        let statement = format!("delete from postrider.command where id = {id}");
-        self.batch("finish the replay", Operation::Operate, &statement).await
-    }
+/// Deletes the record of a replay that has settled, because there is nothing left to cancel.
+pub async fn finish_replay(admin: &Admin, id: i64) -> Result<(), Error> {
+    let statement = format!("delete from postrider.command where id = {id}");
+    admin.batch("finish the replay", Operation::Operate, &statement).await
+}
 
-    /// Cancels one replay, or all that have been started. Returns false if there is none.
-    #[doc(hidden)]
-    pub async fn cancel_replay(&self, slot: &str, id: Option<i64>) -> Result<bool, Error> {
-        let id = id.map(|id| id.to_string());
-        let parameters = [Some(slot), id.as_deref()];
-        Ok(!self
-            .query_nullable("cancel the replay", Operation::Operate, CANCEL, &parameters)
-            .await?
-            .is_empty())
-    }
+/// Cancels one replay, or all that have been started. Returns false if there is none.
+pub async fn cancel_replay(admin: &Admin, slot: &str, id: Option<i64>) -> Result<bool, Error> {
+    let id = id.map(|id| id.to_string());
+    let parameters = [Some(slot), id.as_deref()];
+    Ok(!admin.query_nullable("cancel the replay", Operation::Operate, CANCEL, &parameters).await?.is_empty())
+}
 
-    /// Returns how many events the relay has finished, how many of those were unrouted, and whether the replay has
-    /// been cancelled. The counts can be too high after the relay has restarted.
-    #[doc(hidden)]
-    pub async fn replay_progress(&self, slot: &str, id: i64) -> Result<(u64, u64, bool), Error> {
-        let rows =
-            self.query("follow the replay", Operation::Operate, PROGRESS, &[slot, &id.to_string()]).await?;
-        Ok(rows.first().map_or((0, 0, false), |row| {
-            (row.get::<_, i64>(0).cast_unsigned(), row.get::<_, i64>(1).cast_unsigned(), row.get(2))
-        }))
-    }
+/// Returns how many events the relay has finished, how many of those were unrouted, and whether the replay has
+/// been cancelled. The counts can be too high after the relay has restarted.
+pub async fn replay_progress(admin: &Admin, slot: &str, id: i64) -> Result<(u64, u64, bool), Error> {
+    let rows =
+        admin.query("follow the replay", Operation::Operate, PROGRESS, &[slot, &id.to_string()]).await?;
+    Ok(rows.first().map_or((0, 0, false), |row| {
+        (row.get::<_, i64>(0).cast_unsigned(), row.get::<_, i64>(1).cast_unsigned(), row.get(2))
+    }))
+}
 
-    /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, follow a retrying
-    /// event of their aggregate, or are scheduled and already due.
-    #[doc(hidden)]
-    pub async fn has_waiting_replay_rows(&self, slot: &str, id: i64) -> Result<bool, Error> {
-        let statement = format!(
-            "select from postrider.quarantine where slot = {} and replay_id = {id}
-               and (state = {Waiting} or state = {Released} or state = {Scheduled} and due_at <= now()) limit 1",
-            literal(slot)
-        );
-        let rows =
-            self.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
-        Ok(!rows.is_empty())
-    }
+/// Whether the relay has stored events of this replay that it has yet to send. They are spilled, follow a retrying
+/// event of their aggregate, or are scheduled and already due.
+pub async fn has_waiting_replay_rows(admin: &Admin, slot: &str, id: i64) -> Result<bool, Error> {
+    let statement = format!(
+        "select from postrider.quarantine where slot = {} and replay_id = {id}
+           and (state = {Waiting} or state = {Released} or state = {Scheduled} and due_at <= now()) limit 1",
+        literal(slot)
+    );
+    let rows =
+        admin.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
+    Ok(!rows.is_empty())
+}
 
-    /// Returns the number of this replay's events that are not due yet, and the number that were cancelled.
-    #[doc(hidden)]
-    pub async fn unsent_replay_rows(&self, slot: &str, id: i64) -> Result<(u64, u64), Error> {
-        let statement = format!(
-            "select count(*) filter (where state = {Scheduled}), count(*) filter (where state = {Cancelled})
-             from postrider.quarantine where slot = {} and replay_id = {id}",
-            literal(slot)
-        );
-        let rows =
-            self.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
-        let count = |column| rows.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
-        Ok((count(0), count(1)))
-    }
+/// Returns the number of this replay's events that are not due yet, and the number that were cancelled.
+pub async fn unsent_replay_rows(admin: &Admin, slot: &str, id: i64) -> Result<(u64, u64), Error> {
+    let statement = format!(
+        "select count(*) filter (where state = {Scheduled}), count(*) filter (where state = {Cancelled})
+         from postrider.quarantine where slot = {} and replay_id = {id}",
+        literal(slot)
+    );
+    let rows =
+        admin.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
+    let count = |column| rows.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
+    Ok((count(0), count(1)))
+}
 
-    /// Whether a relay holds the slot or the lease.
-    #[doc(hidden)]
-    pub async fn has_active_relay(&self, target: &RelayTarget) -> Result<bool, Error> {
-        Ok(self.inspect(target).await?.source().is_active())
-    }
+/// Whether a relay holds the slot or the lease.
+pub async fn has_active_relay(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+    Ok(preflight::inspect(admin, target).await?.source().is_active())
 }

@@ -11,10 +11,10 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::source;
 use crate::source::backfill::outbox_table::Outbox;
 
 /// Identifies an outbox row.
-#[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct RowLocation {
     /// The row's place in its plan.
@@ -93,6 +93,6 @@ pub(super) async fn query_locations(
         (&xmins, Type::TEXT_ARRAY),
         (&ids, Type::TEXT_ARRAY),
     ];
-    admin.create_helper_functions(what, statement).await?;
+    source::create_helper_functions(admin, what, statement).await?;
     admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
 }

@@ -16,7 +16,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::operator::replay::with_select_grants;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::source;
 use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::records::Records;
@@ -70,10 +72,10 @@ impl ReplayPlan {
             if client.pooled { client.begin_sql() } else { String::new() }
         );
         holder.begin(WHAT).await?;
-        holder.create_helper_functions(WHAT, &statements).await?;
+        source::create_helper_functions(&holder, WHAT, &statements).await?;
         let declared =
             holder.with_timeout(WHAT, Operation::Operate, SCAN_TIMEOUT, client.batch_execute(&statements));
-        declared.await.map_err(|error| admin.with_select_grants(error, &outboxes))?;
+        declared.await.map_err(|error| with_select_grants(admin, error, &outboxes))?;
         let first = holder.query(WHAT, Operation::Operate, "fetch from replay_plan", &[]).await?.pop();
         let len =
             first.as_ref().map_or(0, |row| usize::try_from(row.get::<_, i64>("rows")).unwrap_or_default());

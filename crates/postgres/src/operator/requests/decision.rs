@@ -8,7 +8,9 @@ use tokio_postgres::types::Type;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::operator::erase::{has_passed, relay_ends};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
+use crate::operator::replay::control::has_active_relay;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::target::RelayTarget;
 
@@ -51,7 +53,6 @@ pub(super) async fn is_applied_at_commit(admin: &Admin, slot: &str) -> Result<bo
 }
 
 /// A committed decision to stop events. One that a relay has already loaded may still be delivered.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub struct Withdrawal {
     /// The start of the decision's transaction, which identifies its requests.
@@ -68,12 +69,12 @@ impl Withdrawal {
     ) -> Result<Vec<String>, Error> {
         let deadline = Instant::now() + limit;
         // A relay or a schema before release 0.4 shows the result only by passing the requests.
-        let mut behind = admin.relay_ends().await?;
+        let mut behind = relay_ends(admin).await?;
         loop {
             let senders = self.senders(admin, target).await?;
             let mut still_behind = Vec::new();
             for (slot, end) in behind.into_iter().filter(|(slot, _)| senders.contains(slot)) {
-                if !admin.has_passed(&slot, end).await? {
+                if !has_passed(admin, &slot, end).await? {
                     still_behind.push((slot, end));
                 }
             }
@@ -97,7 +98,7 @@ impl Withdrawal {
         let mut active = Vec::new();
         for slot in self.slots(admin, ADDRESSED).await? {
             if let Ok(relay) = target.with_slot(&slot)
-                && admin.has_active_relay(&relay).await?
+                && has_active_relay(admin, &relay).await?
             {
                 active.push(slot);
             }

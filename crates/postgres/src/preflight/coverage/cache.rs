@@ -8,6 +8,7 @@ use std::sync::PoisonError;
 use super::{Coverage, Mode, parse};
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::preflight::coverage::coverage_json;
 use crate::sql::target::RelayTarget;
 
 /// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. Both names
@@ -47,26 +48,24 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
     )
 }
 
-impl Admin {
-    /// Checks coverage without storing anything. `version` is the value of [`version_expression`], read before
-    /// this call. Only a result without findings is reused.
-    pub(crate) async fn cached_coverage(
-        &self,
-        target: &RelayTarget,
-        version: Option<&str>,
-    ) -> Result<Option<Coverage>, Error> {
-        let cache = || self.0.server.last_coverage.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = version.map(|version| format!("{} {:?} {version}", target.slot(), target.tables()));
-        if let Some((cached_key, json)) = &*cache()
-            && key.as_ref() == Some(cached_key)
-        {
-            return parse(json).map(Some);
-        }
-        let Some(json) = self.coverage_json(target, Mode::Read).await? else { return Ok(None) };
-        let coverage = parse(&json)?;
-        if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() {
-            *cache() = key.map(|key| (key, json));
-        }
-        Ok(Some(coverage))
+/// Checks coverage without storing anything. `version` is the value of [`version_expression`], read before
+/// this call. Only a result without findings is reused.
+pub(crate) async fn cached_coverage(
+    admin: &Admin,
+    target: &RelayTarget,
+    version: Option<&str>,
+) -> Result<Option<Coverage>, Error> {
+    let cache = || admin.0.server.last_coverage.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = version.map(|version| format!("{} {:?} {version}", target.slot(), target.tables()));
+    if let Some((cached_key, json)) = &*cache()
+        && key.as_ref() == Some(cached_key)
+    {
+        return parse(json).map(Some);
     }
+    let Some(json) = coverage_json(admin, target, Mode::Read).await? else { return Ok(None) };
+    let coverage = parse(&json)?;
+    if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() {
+        *cache() = key.map(|key| (key, json));
+    }
+    Ok(Some(coverage))
 }

@@ -6,6 +6,8 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::{full_xid, table_array};
+use crate::prune::outbox::retry_while_locked;
+use crate::source;
 use crate::sql::state::FINAL;
 use crate::sql::state::RowState::{Cancelled, Scheduled};
 use crate::sql::target::{RelayTarget, TableName};
@@ -54,20 +56,17 @@ fn horizon(target: &RelayTarget) -> String {
     )
 }
 
-impl Admin {
-    /// Deletes the timers and cancellations that can no longer affect an event.
-    ///
-    /// A timer is deleted if it is due or cancelled, and its event is not pending. A cancellation is kept while its
-    /// event is pending or in the outbox, because `recover` or `replay` could send that event. Deleting a cancellation
-    /// also deletes the stored copy of its event.
-    ///
-    /// A table is skipped without the DELETE privilege. Cancellations are also skipped if a relay reads a table that
-    /// `target` does not list.
-    #[doc(hidden)]
-    pub async fn prune_cancellations(&self, target: &RelayTarget) -> Result<(), Error> {
-        sweep_timers(self, target).await?;
-        sweep_cancellations(self, target).await.map(drop)
-    }
+/// Deletes the timers and cancellations that can no longer affect an event.
+///
+/// A timer is deleted if it is due or cancelled, and its event is not pending. A cancellation is kept while its
+/// event is pending or in the outbox, because `recover` or `replay` could send that event. Deleting a cancellation
+/// also deletes the stored copy of its event.
+///
+/// A table is skipped without the DELETE privilege. Cancellations are also skipped if a relay reads a table that
+/// `target` does not list.
+pub async fn prune_cancellations(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    sweep_timers(admin, target).await?;
+    sweep_cancellations(admin, target).await.map(drop)
 }
 
 /// What a sweep has left in its table.
@@ -85,7 +84,7 @@ async fn remaining(admin: &Admin, table: &str, examined: &str) -> Result<Remaini
     let statement = format!(
         "select count(*) as records, count(*) filter (where not ({examined})) as unexamined from postrider.{table} c"
     );
-    let row = &admin.retry_while_locked(WHAT, &statement, &[]).await?[0];
+    let row = &retry_while_locked(admin, WHAT, &statement, &[]).await?[0];
     let count = |column| row.get::<_, i64>(column).cast_unsigned();
     Ok(Remaining { records: count("records"), unexamined: count("unexamined") })
 }
@@ -107,7 +106,7 @@ pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaini
                  and not exists ({STORED} where q.state = {Scheduled})
                for update of c skip locked))"
         );
-        admin.retry_while_locked(WHAT, &statement, &[]).await?;
+        retry_while_locked(admin, WHAT, &statement, &[]).await?;
     }
     remaining(admin, "timer", &format!("{passed} or (c.due_at > now()) is true")).await
 }
@@ -136,7 +135,7 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
     );
     let (mut superseded, mut unused) =
         (SUPERSEDED.to_owned(), format!("not exists ({STORED} where q.state not in {FINAL})"));
-    for outbox in admin.outboxes(target, target.mapping()).await? {
+    for outbox in source::outboxes(admin, target, target.mapping()).await? {
         if outbox.name == TableName::default_outbox() {
             // A partitioned outbox can hold earlier versions beside the current one.
             let rows = format!("select from {} o where {}", outbox.from(), outbox.has_id("c.outbox_id"));
@@ -147,13 +146,13 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
             extract(epoch from c.at))";
         _ = write!(unused, " and not {}", outbox.has_row("c.outbox_id", time));
     }
-    admin.create_helper_functions(WHAT, &unused).await?;
+    source::create_helper_functions(admin, WHAT, &unused).await?;
     for condition in [superseded, unused] {
         for batch in &batches {
             let delete =
                 format!("delete from postrider.cancellation c where {batch} and {passed} and {condition}");
             let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
-            admin.retry_while_locked(WHAT, &statement, &[]).await?;
+            retry_while_locked(admin, WHAT, &statement, &[]).await?;
         }
     }
     remaining(admin, "cancellation", &passed).await

@@ -5,6 +5,7 @@ use tokio_postgres::types::Type;
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::{Parameter, Transaction};
+use crate::source;
 use crate::sql::state::{IS_DECISION, WITHOUT_MESSAGE};
 
 /// Other tasks wait meanwhile, so a locked outbox or an id without an index must not take long.
@@ -53,12 +54,12 @@ impl Transaction<'_> {
     ) -> Result<Vec<String>, Error> {
         let (admin, target) = (&self.owner.admin, &self.owner.target);
         let mut needed = Vec::new();
-        for outbox in admin.outboxes(target, target.mapping()).await? {
+        for outbox in source::outboxes(admin, target, target.mapping()).await? {
             let statement = format!(
                 "with d as materialized ({decisions}) select d.place from d where {}",
                 outbox.has_row("d.id", "d.timestamp_s")
             );
-            admin.create_helper_functions(self.what, &statement).await?;
+            source::create_helper_functions(admin, self.what, &statement).await?;
             needed.extend(self.query(&statement, parameters, |row| Ok(row.try_get::<_, String>(0)?)).await?);
         }
         Ok(needed)

@@ -12,6 +12,7 @@ use crate::source::backfill::outbox_table::{Column, Outbox};
 use crate::sql::quote::quoted;
 use crate::sql::state::RowState::Scheduled;
 use crate::sql::target::{RelayTarget, TableName};
+use crate::{preflight, source};
 
 const WHAT: &str = "check the due times";
 
@@ -28,43 +29,40 @@ const DUE_NAMES: &str = "dueat duetime scheduledat scheduledfor scheduledtime de
 /// The number of rows that a check of values reads.
 const SAMPLE: u32 = 1000;
 
-impl Admin {
-    /// Returns a warning for each problem. `due` is the value of `outbox.due`, which may be empty. Rows are examined only
-    /// with `reads_rows`, and if the role may read them.
-    #[doc(hidden)]
-    pub async fn check_due_times(
-        &self,
-        target: &RelayTarget,
-        due: &str,
-        reads_rows: bool,
-    ) -> Result<Vec<FatalProblem>, Error> {
-        let mut problems = Vec::new();
-        for (name, facts) in target.tables().iter().zip(self.inspect(target).await?.tables) {
-            let Some(outbox) = self.describe_outbox(name, target.mapping()).await? else { continue };
-            let is_standard = *name == TableName::default_outbox();
-            if is_standard && facts.unpublished.iter().any(|column| column == "due_at") {
-                let why = "the relay does not receive its values, so every event is sent at once";
-                let fix = format!("alter table {name} alter column due_at drop expression");
-                problems.push(problem(name, "due_at", "is generated", why).fix(fix));
-            }
-            for column in &outbox.columns {
-                if column.name == due || (is_standard && column.name == "due_at") {
-                    problems.extend(check_type(&outbox, column));
-                    if reads_rows {
-                        problems.extend(check_values(self, target, &outbox, column).await?);
-                    }
-                } else if due.is_empty()
-                    && looks_like_due_time(&column.name)
-                    && !target.columns().contains(&column.name)
-                {
-                    let why = "the relay sends events at once, unless outbox.due names their due time";
-                    let fix = format!("set outbox.due = {:?}", column.name);
-                    problems.push(problem(name, &column.name, "looks like a due time", why).fix(fix));
+/// Returns a warning for each problem. `due` is the value of `outbox.due`, which may be empty. Rows are examined only
+/// with `reads_rows`, and if the role may read them.
+pub async fn check_due_times(
+    admin: &Admin,
+    target: &RelayTarget,
+    due: &str,
+    reads_rows: bool,
+) -> Result<Vec<FatalProblem>, Error> {
+    let mut problems = Vec::new();
+    for (name, facts) in target.tables().iter().zip(preflight::inspect(admin, target).await?.tables) {
+        let Some(outbox) = source::describe_outbox(admin, name, target.mapping()).await? else { continue };
+        let is_standard = *name == TableName::default_outbox();
+        if is_standard && facts.unpublished.iter().any(|column| column == "due_at") {
+            let why = "the relay does not receive its values, so every event is sent at once";
+            let fix = format!("alter table {name} alter column due_at drop expression");
+            problems.push(problem(name, "due_at", "is generated", why).fix(fix));
+        }
+        for column in &outbox.columns {
+            if column.name == due || (is_standard && column.name == "due_at") {
+                problems.extend(check_type(&outbox, column));
+                if reads_rows {
+                    problems.extend(check_values(admin, target, &outbox, column).await?);
                 }
+            } else if due.is_empty()
+                && looks_like_due_time(&column.name)
+                && !target.columns().contains(&column.name)
+            {
+                let why = "the relay sends events at once, unless outbox.due names their due time";
+                let fix = format!("set outbox.due = {:?}", column.name);
+                problems.push(problem(name, &column.name, "looks like a due time", why).fix(fix));
             }
         }
-        Ok(problems)
     }
+    Ok(problems)
 }
 
 fn problem(table: &TableName, column: &str, what: &str, why: &str) -> FatalProblem {
@@ -147,7 +145,7 @@ async fn check_values(
         }
     };
     let found = async {
-        admin.require_trusted_code(&outbox.name, Access::Select).await?;
+        preflight::require_trusted_code(admin, &outbox.name, Access::Select).await?;
         admin.exists(WHAT, Operation::Relay, &statement, &[target.slot()]).await
     };
     match found.await {

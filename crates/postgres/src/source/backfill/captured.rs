@@ -9,38 +9,37 @@ use super::selection::Selection;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::preflight;
 use crate::preflight::source_kind::Source;
+use crate::source::backfill::{run_copy, update_copies};
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
-impl Admin {
-    /// Copies the selected rows ahead of the later events that no relay has read yet, and closes the gaps.
-    ///
-    /// The caller must have locked the relay's row in the open transaction before it made the selection.
-    pub(crate) async fn capture_rows(
-        &self,
-        target: &RelayTarget,
-        selection: &Selection,
-    ) -> Result<u64, Error> {
-        let slot = literal(target.slot());
-        // This keeps the relay from reading further until the copies are in place.
-        let lock = format!("select from postrider.poller where slot = {slot} for update");
-        self.batch(COPY_ROWS, Operation::Backfill, &lock).await?;
-        let start = self.end_of(Source::Polling, target.slot()).await?.0;
+/// Copies the selected rows ahead of the later events that no relay has read yet, and closes the gaps.
+///
+/// The caller must have locked the relay's row in the open transaction before it made the selection.
+pub(crate) async fn capture_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    selection: &Selection,
+) -> Result<u64, Error> {
+    let slot = literal(target.slot());
+    // This keeps the relay from reading further until the copies are in place.
+    let lock = format!("select from postrider.poller where slot = {slot} for update");
+    admin.batch(COPY_ROWS, Operation::Backfill, &lock).await?;
+    let start = preflight::end_of(admin, Source::Polling, target.slot()).await?.0;
 
-        let copies: Vec<String> =
-            selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
-        let copy = format!(
-            "with e as materialized ({})
-             insert into postrider.captured (slot, outbox, columns, cells)
-             select {slot}, c.outbox, c.columns, c.cells from ({}) c (number, outbox, columns, cells) order by c.number",
-            order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
-            copies.join(" union all ")
-        );
-        let rows = self.run_copy(&copy).await?;
-        self.update_copies(COPY_ROWS, &format!("select postrider.place_copies({slot}, {start})")).await?;
-        Ok(rows)
-    }
+    let copies: Vec<String> = selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
+    let copy = format!(
+        "with e as materialized ({})
+         insert into postrider.captured (slot, outbox, columns, cells)
+         select {slot}, c.outbox, c.columns, c.cells from ({}) c (number, outbox, columns, cells) order by c.number",
+        order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+        copies.join(" union all ")
+    );
+    let rows = run_copy(admin, &copy).await?;
+    update_copies(admin, COPY_ROWS, &format!("select postrider.place_copies({slot}, {start})")).await?;
+    Ok(rows)
 }
 
 /// Selects the rows of one table that the query `e` lists, in the form that the trigger stores, and marks

@@ -59,16 +59,14 @@ from pg_class c left join lateral (
   order by rises desc, attnum limit 1) serial on true
 where c.oid = $1::text::oid";
 
-impl Admin {
-    pub(super) async fn order_evidence(&self, table: u32) -> Result<Evidence, Error> {
-        let parameters = [&table.to_string(), INSERT_ORDER];
-        let rows = self.query("inspect the outbox", Operation::Relay, EVIDENCE, &parameters).await?;
-        let Some(row) = rows.first() else { return Ok(Evidence::default()) };
-        let has_scattered_numbers = row.get::<_, Option<bool>>(4) == Some(false);
-        let serial = row.get::<_, Option<String>>(2).zip(row.get(3)).filter(|_| !has_scattered_numbers);
-        let is_standard = serial.as_ref().is_some_and(|(column, _)| column == INSERT_ORDER);
-        let loaded = row.get::<_, Option<String>>(0).filter(|_| !is_standard);
-        let commit_times = loaded.map(|loaded| CommitTimes { loaded, counted: row.get(1) });
-        Ok(Evidence { commit_times, serial, has_scattered_numbers })
-    }
+pub(super) async fn order_evidence(admin: &Admin, table: u32) -> Result<Evidence, Error> {
+    let parameters = [&table.to_string(), INSERT_ORDER];
+    let rows = admin.query("inspect the outbox", Operation::Relay, EVIDENCE, &parameters).await?;
+    let Some(row) = rows.first() else { return Ok(Evidence::default()) };
+    let has_scattered_numbers = row.get::<_, Option<bool>>(4) == Some(false);
+    let serial = row.get::<_, Option<String>>(2).zip(row.get(3)).filter(|_| !has_scattered_numbers);
+    let is_standard = serial.as_ref().is_some_and(|(column, _)| column == INSERT_ORDER);
+    let loaded = row.get::<_, Option<String>>(0).filter(|_| !is_standard);
+    let commit_times = loaded.map(|loaded| CommitTimes { loaded, counted: row.get(1) });
+    Ok(Evidence { commit_times, serial, has_scattered_numbers })
 }

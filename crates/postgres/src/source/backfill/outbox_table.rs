@@ -9,7 +9,9 @@ use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
+use crate::preflight;
 use crate::preflight::untrusted_code::Access;
+use crate::source::backfill::evidence::order_evidence;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
@@ -126,65 +128,65 @@ select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class 
 from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
 order by b.attnum";
 
-impl Admin {
-    /// Describes those of the target's tables that exist. `sources` is the column mapping.
-    pub(crate) async fn outboxes(
-        &self,
-        target: &RelayTarget,
-        sources: &Columns,
-    ) -> Result<Vec<Outbox>, Error> {
-        let mut outboxes = Vec::new();
-        for name in target.tables() {
-            outboxes.extend(self.outbox(name, sources).await?.map(|outbox| outbox.with_due(target)));
-        }
-        Ok(outboxes)
+/// Describes those of the target's tables that exist. `sources` is the column mapping.
+pub(crate) async fn outboxes(
+    admin: &Admin,
+    target: &RelayTarget,
+    sources: &Columns,
+) -> Result<Vec<Outbox>, Error> {
+    let mut outboxes = Vec::new();
+    for name in target.tables() {
+        outboxes.extend(outbox(admin, name, sources).await?.map(|outbox| outbox.with_due(target)));
     }
+    Ok(outboxes)
+}
 
-    /// Describes one table, if it exists. Fails if reading it would run code of another role.
-    pub(crate) async fn outbox(&self, name: &TableName, sources: &Columns) -> Result<Option<Outbox>, Error> {
-        self.require_trusted_code(name, Access::Select).await?;
-        self.describe_outbox(name, sources).await
-    }
+/// Describes one table, if it exists. Fails if reading it would run code of another role.
+pub(crate) async fn outbox(
+    admin: &Admin,
+    name: &TableName,
+    sources: &Columns,
+) -> Result<Option<Outbox>, Error> {
+    preflight::require_trusted_code(admin, name, Access::Select).await?;
+    describe_outbox(admin, name, sources).await
+}
 
-    /// Like [`Self::outbox`], for a caller that does not read the table.
-    pub(crate) async fn describe_outbox(
-        &self,
-        name: &TableName,
-        sources: &Columns,
-    ) -> Result<Option<Outbox>, Error> {
-        let names = [name.schema.as_str(), name.table.as_str()];
-        let rows = self.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
-        let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
-        let Some(first) = rows.first() else { return Ok(None) };
-        Ok(Some(Outbox {
-            name: name.clone(),
-            oid: first.get(0),
-            from: if first.get(3) { name.to_string() } else { format!("only {name}") },
-            columns: rows.iter().map(column).collect(),
-            sources: sources.clone(),
-            due: String::new(),
-            order: self.order_evidence(first.get(0)).await?,
-        }))
-    }
+/// Like [`outbox()`], for a caller that does not read the table.
+pub(crate) async fn describe_outbox(
+    admin: &Admin,
+    name: &TableName,
+    sources: &Columns,
+) -> Result<Option<Outbox>, Error> {
+    let names = [name.schema.as_str(), name.table.as_str()];
+    let rows = admin.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
+    let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
+    let Some(first) = rows.first() else { return Ok(None) };
+    Ok(Some(Outbox {
+        name: name.clone(),
+        oid: first.get(0),
+        from: if first.get(3) { name.to_string() } else { format!("only {name}") },
+        columns: rows.iter().map(column).collect(),
+        sources: sources.clone(),
+        due: String::new(),
+        order: order_evidence(admin, first.get(0)).await?,
+    }))
+}
 
-    /// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
-    /// privilege.
-    pub(crate) async fn create_helper_functions(&self, what: &str, statement: &str) -> Result<(), Error> {
-        if !statement.contains("pg_temp.") {
-            return Ok(());
-        }
-        let created = self.0.client.create_temporary_functions(FUNCTIONS);
-        let created = self.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
-        let Server { database, user, .. } = &self.0.server;
-        let explain = |problem: &mut FatalProblem| {
-            problem.why =
-                "reading event fields from JSON, or timestamps from text, requires temporary functions"
-                    .into();
-            problem.cure =
-                vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
-        };
-        created.map_err(|error| error.if_denied(explain))
+/// Creates [`FUNCTIONS`] only if `statement` uses them, because some databases revoke the TEMPORARY
+/// privilege.
+pub(crate) async fn create_helper_functions(admin: &Admin, what: &str, statement: &str) -> Result<(), Error> {
+    if !statement.contains("pg_temp.") {
+        return Ok(());
     }
+    let created = admin.0.client.create_temporary_functions(FUNCTIONS);
+    let created = admin.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
+    let Server { database, user, .. } = &admin.0.server;
+    let explain = |problem: &mut FatalProblem| {
+        problem.why =
+            "reading event fields from JSON, or timestamps from text, requires temporary functions".into();
+        problem.cure = vec![format!("grant temporary on database {} to {}", quoted(database), quoted(user))];
+    };
+    created.map_err(|error| error.if_denied(explain))
 }
 
 impl Outbox {

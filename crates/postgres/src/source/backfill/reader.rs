@@ -18,6 +18,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::Error;
+use crate::preflight;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
@@ -54,7 +55,7 @@ struct Progress {
 impl BackfillReader {
     /// Resumes from the stored progress. The caller must hold the slot.
     pub async fn open(admin: &Admin, target: &RelayTarget) -> Result<BackfillReader, Error> {
-        let inspection = admin.inspect(target).await?;
+        let inspection = preflight::inspect(admin, target).await?;
         let (rows, sent) = inspection.backfill().map_or((0, 0), |existing| (existing.rows, existing.sent));
         let pages = if sent >= rows { rows.div_ceil(PAGE_ROWS) } else { sent / PAGE_ROWS };
         let progress = Progress {

@@ -13,6 +13,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::POLLS;
 use crate::sql::quote::literal;
@@ -31,7 +32,7 @@ impl Records {
     pub(crate) async fn of(admin: &Admin, target: &RelayTarget) -> Result<Option<Self>, Error> {
         let (schema, slot) = (SchemaLevel::read(admin).await?, target.slot());
         let any = "select from postrider.quarantine where slot = $1 limit 1";
-        let has_rows = admin.has_own_table("quarantine").await?
+        let has_rows = preflight::has_own_table(admin, "quarantine").await?
             && admin.exists("read the quarantine", Operation::Relay, any, &[slot]).await?;
         let has_several_tables = target.tables().len() > 1;
         Ok(has_rows.then(|| Self { slot: slot.to_owned(), schema, has_several_tables }))
@@ -89,7 +90,6 @@ impl Records {
 }
 
 /// Counts the rows of the slot's last backfill that are in the quarantine table, for each state.
-#[doc(hidden)]
 pub async fn stored_backfill_rows(admin: &Admin, slot: &str) -> Result<BTreeMap<String, u64>, Error> {
     // With the WAL source, all rows of a backfill share one position. With polling, each row has its own. Older schemas
     // do not store these positions, so they are assumed to be consecutive.

@@ -10,8 +10,10 @@ use super::published_column::PublishedColumn;
 use super::records::Records;
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::preflight;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
+use crate::source::backfill::outbox_table;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
@@ -86,50 +88,39 @@ fn timestamp(text: &str) -> String {
     format!("{}::timestamptz", literal(text))
 }
 
-impl Admin {
-    pub(crate) async fn select_rows(
-        &self,
-        target: &RelayTarget,
-        backfill: &Backfill,
-    ) -> Result<Selection, Error> {
-        let inspection = self.inspect(target).await?;
-        let mut outboxes = self.outboxes(target, &backfill.columns).await?;
-        let mut delivered = Some(backfill.delivered.clone().unwrap_or(DeliveredBefore::None));
-        let mut gaps = Vec::new();
-        if let Some(coverage) = &inspection.coverage {
-            gaps.clone_from(&coverage.gaps);
-            // The individual gaps are more precise than the range that spans them.
-            delivered.take_if(|delivered| matches!(delivered, DeliveredBefore::Gap(..)));
-            // Rows of a gap may be in a table that has since been replaced or detached.
-            let outside = gaps.iter().filter(|gap| gap.relation.is_some_and(|oid| !coverage.contains(oid)));
-            let mut seen = BTreeSet::new();
-            for gap in outside.filter(|gap| seen.insert(gap.relation)).collect::<Vec<_>>() {
-                let Some(Ok(name)) = gap.name.as_deref().map(str::parse) else { continue };
-                let configured = target.tables().iter().find(|table| Some(table.to_string()) == gap.table);
-                let configured = configured.unwrap_or(&target.tables()[0]);
-                let found = self.outbox(&name, &backfill.columns).await?;
-                outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
-            }
+pub(crate) async fn select_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: &Backfill,
+) -> Result<Selection, Error> {
+    let inspection = preflight::inspect(admin, target).await?;
+    let mut outboxes = outbox_table::outboxes(admin, target, &backfill.columns).await?;
+    let mut delivered = Some(backfill.delivered.clone().unwrap_or(DeliveredBefore::None));
+    let mut gaps = Vec::new();
+    if let Some(coverage) = &inspection.coverage {
+        gaps.clone_from(&coverage.gaps);
+        // The individual gaps are more precise than the range that spans them.
+        delivered.take_if(|delivered| matches!(delivered, DeliveredBefore::Gap(..)));
+        // Rows of a gap may be in a table that has since been replaced or detached.
+        let outside = gaps.iter().filter(|gap| gap.relation.is_some_and(|oid| !coverage.contains(oid)));
+        let mut seen = BTreeSet::new();
+        for gap in outside.filter(|gap| seen.insert(gap.relation)).collect::<Vec<_>>() {
+            let Some(Ok(name)) = gap.name.as_deref().map(str::parse) else { continue };
+            let configured = target.tables().iter().find(|table| Some(table.to_string()) == gap.table);
+            let configured = configured.unwrap_or(&target.tables()[0]);
+            let found = outbox_table::outbox(admin, &name, &backfill.columns).await?;
+            outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
         }
-        let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
-        let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
-        let mut unmarked = BTreeMap::new();
-        if let Some(setting) = target.published_at() {
-            for outbox in &outboxes {
-                unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
-            }
-        }
-        let has_coverage = inspection.has_coverage;
-        let records = Records::of(self, target).await?;
-        Ok(Selection {
-            outboxes,
-            has_coverage,
-            delivered,
-            gaps,
-            checkpoint,
-            checkpoint_at,
-            unmarked,
-            records,
-        })
     }
+    let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
+    let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
+    let mut unmarked = BTreeMap::new();
+    if let Some(setting) = target.published_at() {
+        for outbox in &outboxes {
+            unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
+        }
+    }
+    let has_coverage = inspection.has_coverage;
+    let records = Records::of(admin, target).await?;
+    Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, checkpoint_at, unmarked, records })
 }

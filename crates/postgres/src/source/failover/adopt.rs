@@ -10,6 +10,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
 use crate::preflight::inspect::Inspection;
+use crate::preflight::restore::renumber_restored_rows;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
@@ -57,88 +58,85 @@ impl Inspection {
     }
 }
 
-impl Admin {
-    /// Assesses a slot that [`Inspection::check`] has rejected as replaced or recorded elsewhere.
-    pub async fn assess_slot(
-        &self,
-        target: &RelayTarget,
-        inspection: &Inspection,
-    ) -> Result<Continuity, Error> {
-        let (Some(record), Some(slot)) = (&inspection.record, &inspection.slot) else {
-            return Ok(Continuity::Gap);
-        };
-        let start = slot.restart_lsn.zip(slot.confirmed_flush_lsn);
-        let created_idle =
-            start.is_some_and(|(restart, confirmed)| confirmed.0 <= restart.0 + IDLE_CREATION_BYTES);
-        let Some(checkpoint) =
-            record.confirmed_xid.as_deref().filter(|_| inspection.is_upgraded() && created_idle)
-        else {
-            return Ok(Continuity::Gap);
-        };
-        // Such a slot streams exactly the transactions from its `catalog_xmin` on.
-        for table in target.tables() {
-            let query = format!(
-                "select from {table} o, pg_replication_slots s
-                 where s.slot_name = {} and age(o.xmin) > age(s.catalog_xmin) and age(o.xmin) <= age({}::xid8::xid)
-                 limit 1",
-                literal(target.slot()),
-                literal(checkpoint)
-            );
-            let skipped =
-                self.query_within("look for skipped rows", Operation::Relay, SCAN_TIMEOUT, &query, &[]);
-            match skipped.await {
-                Ok(rows) if rows.is_empty() => {}
-                // A role that cannot read the outbox cannot rule out a gap.
-                Ok(_) | Err(Error::Stop(_)) => return Ok(Continuity::Gap),
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(Continuity::Upgraded)
-    }
-
-    /// Records the inspected slot and, in the same statement, its gap if it has one.
-    ///
-    /// Returns false and changes nothing if the slot has moved or someone else has adopted it since `inspection`.
-    pub async fn adopt_slot(
-        &self,
-        target: &RelayTarget,
-        inspection: &Inspection,
-        continuity: Continuity,
-    ) -> Result<bool, Error> {
-        let position = inspection.slot_position();
-        let (Some(record), Some(publication), Some(timeline), Some(position)) =
-            (&inspection.record, &inspection.publication, inspection.timeline, position)
-        else {
-            return Ok(false);
-        };
-        let same_xids = record.system_identifier == inspection.system_identifier || inspection.is_upgraded();
-        let (delivered, gap) = match continuity {
-            Continuity::Proven(delivered) => (delivered, ""),
-            Continuity::Upgraded => (position, ""),
-            Continuity::Gap if same_xids => (
-                position,
-                ", gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()",
-            ),
-            // The position of an unfinished backfill also belongs to the other cluster.
-            Continuity::Gap => (
-                position,
-                ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null,
-                   existing_lsn = case when existing_lsn is not null then s.confirmed_flush_lsn - 1 end",
-            ),
-        };
-        self.renumber_restored_rows(target.slot()).await?;
-        let coverage = inspection.reset_coverage_after_upgrade();
-        let statement = format!(
-            "update postrider.relay r set system_identifier = {}, timeline = {timeline}, publication_oid = {},
-               slot_lsn = least(slot_lsn, '{position}'), watermark = '{delivered}', decoded_txns = 0{gap}{coverage}
-             from pg_replication_slots s
-             where r.slot = $1::text and s.slot_name = r.slot and s.confirmed_flush_lsn = '{position}'
-               and r.system_identifier = {} and r.timeline = {}",
-            literal(&inspection.system_identifier),
-            publication.oid,
-            literal(&record.system_identifier),
-            record.timeline
+/// Assesses a slot that [`Inspection::check`] has rejected as replaced or recorded elsewhere.
+pub async fn assess_slot(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<Continuity, Error> {
+    let (Some(record), Some(slot)) = (&inspection.record, &inspection.slot) else {
+        return Ok(Continuity::Gap);
+    };
+    let start = slot.restart_lsn.zip(slot.confirmed_flush_lsn);
+    let created_idle =
+        start.is_some_and(|(restart, confirmed)| confirmed.0 <= restart.0 + IDLE_CREATION_BYTES);
+    let Some(checkpoint) =
+        record.confirmed_xid.as_deref().filter(|_| inspection.is_upgraded() && created_idle)
+    else {
+        return Ok(Continuity::Gap);
+    };
+    // Such a slot streams exactly the transactions from its `catalog_xmin` on.
+    for table in target.tables() {
+        let query = format!(
+            "select from {table} o, pg_replication_slots s
+             where s.slot_name = {} and age(o.xmin) > age(s.catalog_xmin) and age(o.xmin) <= age({}::xid8::xid)
+             limit 1",
+            literal(target.slot()),
+            literal(checkpoint)
         );
-        Ok(self.execute("adopt the slot", Operation::Relay, &statement, target.slot()).await? > 0)
+        let skipped =
+            admin.query_within("look for skipped rows", Operation::Relay, SCAN_TIMEOUT, &query, &[]);
+        match skipped.await {
+            Ok(rows) if rows.is_empty() => {}
+            // A role that cannot read the outbox cannot rule out a gap.
+            Ok(_) | Err(Error::Stop(_)) => return Ok(Continuity::Gap),
+            Err(error) => return Err(error),
+        }
     }
+    Ok(Continuity::Upgraded)
+}
+
+/// Records the inspected slot and, in the same statement, its gap if it has one.
+///
+/// Returns false and changes nothing if the slot has moved or someone else has adopted it since `inspection`.
+pub async fn adopt_slot(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    continuity: Continuity,
+) -> Result<bool, Error> {
+    let position = inspection.slot_position();
+    let (Some(record), Some(publication), Some(timeline), Some(position)) =
+        (&inspection.record, &inspection.publication, inspection.timeline, position)
+    else {
+        return Ok(false);
+    };
+    let same_xids = record.system_identifier == inspection.system_identifier || inspection.is_upgraded();
+    let (delivered, gap) = match continuity {
+        Continuity::Proven(delivered) => (delivered, ""),
+        Continuity::Upgraded => (position, ""),
+        Continuity::Gap if same_xids => {
+            (position, ", gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()")
+        }
+        // The position of an unfinished backfill also belongs to the other cluster.
+        Continuity::Gap => (
+            position,
+            ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null,
+               existing_lsn = case when existing_lsn is not null then s.confirmed_flush_lsn - 1 end",
+        ),
+    };
+    renumber_restored_rows(admin, target.slot()).await?;
+    let coverage = inspection.reset_coverage_after_upgrade();
+    let statement = format!(
+        "update postrider.relay r set system_identifier = {}, timeline = {timeline}, publication_oid = {},
+           slot_lsn = least(slot_lsn, '{position}'), watermark = '{delivered}', decoded_txns = 0{gap}{coverage}
+         from pg_replication_slots s
+         where r.slot = $1::text and s.slot_name = r.slot and s.confirmed_flush_lsn = '{position}'
+           and r.system_identifier = {} and r.timeline = {}",
+        literal(&inspection.system_identifier),
+        publication.oid,
+        literal(&record.system_identifier),
+        record.timeline
+    );
+    Ok(admin.execute("adopt the slot", Operation::Relay, &statement, target.slot()).await? > 0)
 }

@@ -40,31 +40,29 @@ impl TimelineHistory {
     }
 }
 
-impl Admin {
-    /// Reads the history of the server's timeline. This needs only the privilege to replicate.
-    pub async fn timeline_history(&self, _target: &RelayTarget) -> Result<TimelineHistory, Error> {
-        const WHAT: &str = "read the timeline history";
-        let current = self.0.primary.as_ref().map_or(1, |primary| primary.timeline.cast_unsigned());
-        if current == 1 {
-            return Ok(TimelineHistory::parse(current, ""));
-        }
-        let limit = self.0.server.connect_timeout;
-        let read = async {
-            let mut connection = ReplicationConnection::open(self).await?;
-            let rows = match connection.query(&format!("TIMELINE_HISTORY {current}")).await {
-                // The file can be missing after a restore. An empty history proves nothing, which is safe.
-                Err(WireError::Server { code, message }) if !code.starts_with("57P0") => {
-                    tracing::warn!("failed to {WHAT}: {message} (SQLSTATE {code})");
-                    Vec::new()
-                }
-                rows => rows?,
-            };
-            let file: Option<&[u8]> = rows.first().and_then(|row| row.get(1)?.as_deref());
-            Ok(TimelineHistory::parse(current, &String::from_utf8_lossy(file.unwrap_or_default())))
-        };
-        let result = timeout(limit, read).await.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
-        result.map_err(|error: WireError| sqlstate::replication(WHAT, &error, &self.0.server))
+/// Reads the history of the server's timeline. This needs only the privilege to replicate.
+pub async fn timeline_history(admin: &Admin, _target: &RelayTarget) -> Result<TimelineHistory, Error> {
+    const WHAT: &str = "read the timeline history";
+    let current = admin.0.primary.as_ref().map_or(1, |primary| primary.timeline.cast_unsigned());
+    if current == 1 {
+        return Ok(TimelineHistory::parse(current, ""));
     }
+    let limit = admin.0.server.connect_timeout;
+    let read = async {
+        let mut connection = ReplicationConnection::open(admin).await?;
+        let rows = match connection.query(&format!("TIMELINE_HISTORY {current}")).await {
+            // The file can be missing after a restore. An empty history proves nothing, which is safe.
+            Err(WireError::Server { code, message }) if !code.starts_with("57P0") => {
+                tracing::warn!("failed to {WHAT}: {message} (SQLSTATE {code})");
+                Vec::new()
+            }
+            rows => rows?,
+        };
+        let file: Option<&[u8]> = rows.first().and_then(|row| row.get(1)?.as_deref());
+        Ok(TimelineHistory::parse(current, &String::from_utf8_lossy(file.unwrap_or_default())))
+    };
+    let result = timeout(limit, read).await.map_err(|_| Error::outage(WHAT, "no answer in time"))?;
+    result.map_err(|error: WireError| sqlstate::replication(WHAT, &error, &admin.0.server))
 }
 
 #[cfg(test)]

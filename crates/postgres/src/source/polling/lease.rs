@@ -16,6 +16,7 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::poller::check_sequence;
+use crate::preflight::own_tables::blame_own_tables;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
@@ -146,7 +147,7 @@ impl Lease {
         more: &str,
     ) -> Result<T, Error> {
         match self.try_call(what, function, more).await {
-            Err(error) => Err(self.admin.blame_own_tables(error).await),
+            Err(error) => Err(blame_own_tables(&self.admin, error).await),
             result => result,
         }
     }
@@ -173,13 +174,11 @@ impl Lease {
     }
 }
 
-impl Admin {
-    /// Fails if any captured row has a number that the relay has passed. [`Admin::check_polling`] looks only at recent
-    /// numbers, so call this once per session.
-    pub async fn check_captured_numbers(&self, target: &RelayTarget) -> Result<(), Error> {
-        let sql = format!("select postrider.sequence_problem({}, true)", literal(target.slot()));
-        let query = self.0.client.query_typed_one(&sql, &[]);
-        let row = self.with_timeout("check the sequence", Operation::Poll, SCAN_TIMEOUT, query).await?;
-        Ok(check_sequence(row.get(0))?)
-    }
+/// Fails if any captured row has a number that the relay has passed. [`Admin::check_polling`] looks only at recent
+/// numbers, so call this once per session.
+pub async fn check_captured_numbers(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let sql = format!("select postrider.sequence_problem({}, true)", literal(target.slot()));
+    let query = admin.0.client.query_typed_one(&sql, &[]);
+    let row = admin.with_timeout("check the sequence", Operation::Poll, SCAN_TIMEOUT, query).await?;
+    Ok(check_sequence(row.get(0))?)
 }

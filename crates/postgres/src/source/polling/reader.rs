@@ -12,6 +12,7 @@ use super::record;
 use super::rounds::Horizon;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::preflight::own_tables::blame_own_tables;
 use crate::source::backfill::frames;
 
 /// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
@@ -64,7 +65,7 @@ impl Reader {
                 admin.query_within("read the captured events", Operation::Poll, PAGE_TIMEOUT, &sql, &[]);
             let rows = match query.await {
                 Ok(rows) => rows,
-                Err(error) => return Err(admin.blame_own_tables(error).await),
+                Err(error) => return Err(blame_own_tables(admin, error).await),
             };
             last = rows.last().map_or(safe, |row| row.get(0));
             permit.send(self.encode(&rows)?);

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::lease::{Lease, ROUNDS_PER_LEASE};
 use crate::error::Error;
+use crate::preflight::own_tables::check_own_tables;
 use crate::sql::quote::{comma_list, text_array};
 
 /// The first pause before looking at the awaited writers again. Most commits finish within it.
@@ -109,7 +110,7 @@ pub(super) async fn run(
     let (mut next_regular, mut checked) = (Instant::now(), Instant::now());
     loop {
         if checked.elapsed() > CHECK_EVERY {
-            lease.admin.check_own_tables().await?;
+            check_own_tables(&lease.admin).await?;
             checked = Instant::now();
         }
         let started = Instant::now();

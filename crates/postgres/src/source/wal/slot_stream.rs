@@ -16,6 +16,7 @@ use crate::connect::socket::Socket;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight;
 use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::relay_row;
@@ -99,7 +100,7 @@ impl SlotStream {
         report_every: Duration,
         delivered: Lsn,
     ) -> Result<SlotStream, Error> {
-        let mut inspection = admin.inspect(target).await?;
+        let mut inspection = preflight::inspect(admin, target).await?;
         let server_limit = inspection.wal_sender_timeout;
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let limit = admin.0.server.connect_timeout;
@@ -114,7 +115,7 @@ impl SlotStream {
         let receiver = Receiver::spawn(socket, report_every);
         let statement = relay_row::opened(admin, &inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
-        admin.record_coverage(target, &mut inspection, Mode::Stream).await?;
+        preflight::record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
         let stream = SlotStream {
             receiver,
             admin: admin.clone(),
@@ -139,7 +140,7 @@ impl SlotStream {
     /// transaction after the slot's position to be streamed. If the walsender has exited, the stream will say why.
     async fn move_slot_to(&self, start: Lsn) -> Result<(), Error> {
         loop {
-            let inspection = self.admin.inspect(&self.target).await?;
+            let inspection = preflight::inspect(&self.admin, &self.target).await?;
             if inspection.slot_holder() != Some(self.walsender_pid)
                 || inspection.slot_position() >= Some(start)
             {
@@ -216,7 +217,8 @@ impl SlotStream {
         loop {
             // A total timeout would not work: on a slow network, the buffered frames can take arbitrarily long.
             if verify_at.take_if(|at| *at <= Instant::now()).is_some() {
-                let inspection = timeout(QUERY_TIMEOUT, self.admin.inspect(&self.target)).await.ok()?.ok()?;
+                let inspection =
+                    timeout(QUERY_TIMEOUT, preflight::inspect(&self.admin, &self.target)).await.ok()?.ok()?;
                 if inspection.slot_holder() == Some(self.walsender_pid) {
                     return None;
                 }
@@ -324,7 +326,7 @@ impl SlotStream {
 
     /// Records and returns the slot's final position, or `None` while this session still holds the slot.
     async fn record_drain(&self) -> Result<Option<Lsn>, Error> {
-        let inspection = self.admin.inspect(&self.target).await?;
+        let inspection = preflight::inspect(&self.admin, &self.target).await?;
         let Some(facts) = &inspection.slot else { return Ok(None) };
         match facts.active_pid {
             Some(pid) if pid == self.walsender_pid => return Ok(None),
@@ -336,7 +338,7 @@ impl SlotStream {
             // The position is recorded already, and another write would leave WAL unconsumed.
             return Ok(facts.confirmed_flush_lsn);
         }
-        self.admin.record_checkpoint(&self.target, &inspection, true).await?;
+        preflight::record_checkpoint(&self.admin, &self.target, &inspection, true).await?;
         self.admin
             .batch("record the drain", Operation::Relay, &relay_row::drained(&self.admin, self.target.slot()))
             .await?;
@@ -386,7 +388,7 @@ async fn classify_error(
             (error, _) => error,
         };
     }
-    let inspection = match timeout(QUERY_TIMEOUT, admin.inspect(target)).await {
+    let inspection = match timeout(QUERY_TIMEOUT, preflight::inspect(admin, target)).await {
         Ok(Ok(inspection)) if !inspection.in_recovery && inspection.source().kind() == Source::Wal => {
             inspection
         }

@@ -29,67 +29,69 @@ pub struct UnsendableLock {
     pub past: Option<Lsn>,
 }
 
-impl Admin {
-    /// Takes or refreshes the lock and publishes its state (see [`UnsendableLock`]). Fails with
-    /// [`Error::Standby`] if another relay holds it.
-    pub async fn lock_slot(&self, slot: &str, past: Option<Lsn>, is_settled: bool) -> Result<(), Error> {
-        let past = past.map_or("?".to_owned(), |past| past.to_string());
-        let state = if is_settled { SETTLED } else { SETTLING };
-        // The idle timeout releases the lock of a frozen or lost relay. A live one runs a check at least once
-        // per minute.
-        let statement = format!(
-            "select case when pg_try_advisory_lock({KEY}, hashtext($1)) then
-               set_config('application_name', '{state} {past}', false) || set_config('idle_session_timeout', '2min', false) end"
-        );
-        let rows = self.query("lock the blocked slot", Operation::Replicate, &statement, &[slot]).await?;
-        match rows.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
-            Some(_) => Ok(()),
-            None => Err(Error::Standby { pid: self.unsendable_lock(slot).await?.map(|waiting| waiting.pid) }),
-        }
+/// Takes or refreshes the lock and publishes its state (see [`UnsendableLock`]). Fails with
+/// [`Error::Standby`] if another relay holds it.
+pub async fn lock_slot(admin: &Admin, slot: &str, past: Option<Lsn>, is_settled: bool) -> Result<(), Error> {
+    let past = past.map_or("?".to_owned(), |past| past.to_string());
+    let state = if is_settled { SETTLED } else { SETTLING };
+    // The idle timeout releases the lock of a frozen or lost relay. A live one runs a check at least once
+    // per minute.
+    let statement = format!(
+        "select case when pg_try_advisory_lock({KEY}, hashtext($1)) then
+           set_config('application_name', '{state} {past}', false) || set_config('idle_session_timeout', '2min', false) end"
+    );
+    let rows = admin.query("lock the blocked slot", Operation::Replicate, &statement, &[slot]).await?;
+    match rows.first().and_then(|row| row.get::<_, Option<&str>>(0)) {
+        Some(_) => Ok(()),
+        None => Err(Error::Standby { pid: unsendable_lock(admin, slot).await?.map(|waiting| waiting.pid) }),
     }
+}
 
-    /// Releases the lock.
-    pub async fn unlock_slot(&self) -> Result<(), Error> {
-        self.batch("unlock the slot", Operation::Replicate, "select pg_advisory_unlock_all()").await
-    }
+/// Releases the lock.
+pub async fn unlock_slot(admin: &Admin) -> Result<(), Error> {
+    admin.batch("unlock the slot", Operation::Replicate, "select pg_advisory_unlock_all()").await
+}
 
-    /// Returns the current holder of the lock, if any.
-    pub async fn unsendable_lock(&self, slot: &str) -> Result<Option<UnsendableLock>, Error> {
-        let statement = format!(
-            "select l.pid, coalesce(a.application_name, '')
-             from pg_locks l left join pg_stat_activity a on a.pid = l.pid
-             where l.locktype = 'advisory' and l.granted and l.classid = {KEY} and l.objsubid = 2
-               and l.objid = (hashtext($1)::bigint & 4294967295)::oid
-               and l.database = (select oid from pg_database where datname = current_database())"
-        );
-        let rows = self.query("check for a blocked relay", Operation::Replicate, &statement, &[slot]).await?;
-        Ok(rows.first().map(|row| {
-            let name: &str = row.get(1);
-            let past = name.rsplit(' ').next().and_then(|text| text.parse().ok());
-            UnsendableLock { pid: row.get(0), is_settled: name.starts_with(SETTLED), past }
-        }))
-    }
+/// Returns the current holder of the lock, if any.
+pub async fn unsendable_lock(admin: &Admin, slot: &str) -> Result<Option<UnsendableLock>, Error> {
+    let statement = format!(
+        "select l.pid, coalesce(a.application_name, '')
+         from pg_locks l left join pg_stat_activity a on a.pid = l.pid
+         where l.locktype = 'advisory' and l.granted and l.classid = {KEY} and l.objsubid = 2
+           and l.objid = (hashtext($1)::bigint & 4294967295)::oid
+           and l.database = (select oid from pg_database where datname = current_database())"
+    );
+    let rows = admin.query("check for a blocked relay", Operation::Replicate, &statement, &[slot]).await?;
+    Ok(rows.first().map(|row| {
+        let name: &str = row.get(1);
+        let past = name.rsplit(' ').next().and_then(|text| text.parse().ok());
+        UnsendableLock { pid: row.get(0), is_settled: name.starts_with(SETTLED), past }
+    }))
+}
 
-    /// Fails if a relay is blocked on this slot. Used by `doctor`.
-    pub(crate) async fn check_not_blocked(&self, slot: &str, inspection: &Inspection) -> Result<(), Error> {
-        let Some(UnsendableLock { pid, is_settled, past }) = self.unsendable_lock(slot).await? else {
-            return Ok(());
-        };
-        let position = inspection.slot_position();
-        if past.is_some() && position >= past {
-            // The slot has been advanced, and the relay is about to resume.
-            return Ok(());
-        }
-        let what = format!(
-            "the server cannot send the next transaction of the slot {slot}: the relay waits (pid {pid})"
-        );
-        let (why, cure) = if is_settled {
-            (sqlstate::UNSENDABLE, past.map(advance_command).into_iter().collect())
-        } else {
-            ("it is still delivering earlier events; run doctor again afterwards to see the fix", Vec::new())
-        };
-        Err(FatalProblem::new(Reason::Unsendable, what, why).fixes(cure).into())
+/// Fails if a relay is blocked on this slot. Used by `doctor`.
+pub(crate) async fn check_not_blocked(
+    admin: &Admin,
+    slot: &str,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    let Some(UnsendableLock { pid, is_settled, past }) = unsendable_lock(admin, slot).await? else {
+        return Ok(());
+    };
+    let position = inspection.slot_position();
+    if past.is_some() && position >= past {
+        // The slot has been advanced, and the relay is about to resume.
+        return Ok(());
     }
+    let what = format!(
+        "the server cannot send the next transaction of the slot {slot}: the relay waits (pid {pid})"
+    );
+    let (why, cure) = if is_settled {
+        (sqlstate::UNSENDABLE, past.map(advance_command).into_iter().collect())
+    } else {
+        ("it is still delivering earlier events; run doctor again afterwards to see the fix", Vec::new())
+    };
+    Err(FatalProblem::new(Reason::Unsendable, what, why).fixes(cure).into())
 }
 
 /// The command that skips the unsendable transaction.

@@ -44,18 +44,15 @@ impl StreamWatchdog {
     }
 }
 
-impl Admin {
-    /// Whether the walsender `pid` is reading or decoding WAL. Otherwise it waits for more WAL or for the network, and
-    /// has sent everything up to its position, or at least a keepalive.
-    ///
-    /// While it works through a large transaction of other tables, it advances without sending anything.
-    #[doc(hidden)]
-    pub async fn is_walsender_busy(&self, pid: i32) -> Result<bool, Error> {
-        // The state is null if the role may not see the activity.
-        let statement = "select from pg_stat_get_activity($1::text::integer)
-            where state is not null and (wait_event_type in ('Client', 'Activity')) is not true";
-        self.exists("inspect the walsender", Operation::Relay, statement, &[&pid.to_string()]).await
-    }
+/// Whether the walsender `pid` is reading or decoding WAL. Otherwise it waits for more WAL or for the network, and
+/// has sent everything up to its position, or at least a keepalive.
+///
+/// While it works through a large transaction of other tables, it advances without sending anything.
+pub async fn is_walsender_busy(admin: &Admin, pid: i32) -> Result<bool, Error> {
+    // The state is null if the role may not see the activity.
+    let statement = "select from pg_stat_get_activity($1::text::integer)
+        where state is not null and (wait_event_type in ('Client', 'Activity')) is not true";
+    admin.exists("inspect the walsender", Operation::Relay, statement, &[&pid.to_string()]).await
 }
 
 /// A guard that lives for one call of [`crate::SlotStream::next`].

@@ -1,8 +1,9 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
-use postrider_postgres::{
-    Admin, Error, Feature, RelayTarget, check_feature, check_partitions, rehearse_feature,
-};
+use postrider_postgres::internal::Feature;
+use postrider_postgres::internal::doctor::{check_feature, rehearse_feature};
+use postrider_postgres::internal::prune::check_partitions;
+use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions, refused_canary_queue};
 
 use super::finding::{Finding, Level};

@@ -1,7 +1,8 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
+use postrider_postgres::internal::{Workload, doctor, operator, preflight, quarantine};
 use postrider_postgres::{
-    self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity, Workload,
+    self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity,
 };
 
 use super::certificates;
@@ -26,12 +27,14 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
     findings.extend(versions::postgres(admin.version()));
-    let polls = admin.source(target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
+    let polls = preflight::source(&admin, target.slot())
+        .await
+        .is_ok_and(|source| source == postgres::Source::Polling);
     if polls && let Err(problem) = build::check_polling(config) {
         findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
     }
     let needed: Vec<&str> = target.columns().iter().map(String::as_str).collect();
-    match admin.doctor(&target, &needed).await {
+    match doctor::doctor(&admin, &target, &needed).await {
         Ok(results) => {
             if results.iter().all(|result| result.severity != Severity::Error) {
                 let (slot, publication) = (target.slot(), target.publication());
@@ -54,12 +57,12 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
     *destinations = routing::destinations(&admin, &target, config).await;
     // A missing table or privilege has been reported above.
-    if let Ok(undelivered) = admin.undelivered(target.slot()).await {
+    if let Ok(undelivered) = operator::undelivered(&admin, target.slot()).await {
         findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
     }
     for name in target.tables() {
         // A missing table has been reported above.
-        let Ok(table) = admin.describe_table(name).await else { continue };
+        let Ok(table) = operator::describe_table(&admin, name).await else { continue };
         findings.extend(column_types::check(&config.outbox, name, &table).into_iter().map(|mismatch| {
             let (level, why) = if mismatch.fails_every_event {
                 (Level::Error, "every event would be quarantined")
@@ -70,12 +73,14 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         }));
     }
     // The cause of an error has been reported above.
-    for problem in admin.check_due_times(&target, &config.outbox.due, true).await.unwrap_or_default() {
+    for problem in
+        quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await.unwrap_or_default()
+    {
         let FatalProblem { what, why, cure, .. } = problem;
         findings.push(Finding::postgres(Code::EarlyEvents, Level::Warning, what, why).fixes(cure));
     }
     findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
-    match admin.untrusted_code(&target).await {
+    match preflight::untrusted_code(&admin, &target).await {
         Ok(problems) => {
             findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
                 Finding::postgres(Code::UntrustedFunction, Level::Warning, what, why).fixes(cure)
@@ -95,7 +100,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
 /// read the outbox, which delivery does not need.
 async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Option<Finding>> {
     let slot = &config.postgres.slot;
-    let positions = postgres::sample_pending(admin, slot).await?;
+    let positions = operator::sample_pending(admin, slot).await?;
     let mut outdated = 0;
     for rebuilt in remap::rebuild(admin, config, &positions).await?.into_iter().flatten() {
         outdated += u64::from(rebuilt.differs(admin, slot).await?);
@@ -111,7 +116,7 @@ async fn outdated_messages(admin: &Admin, config: &Config) -> anyhow::Result<Opt
 
 /// Reports the logins of other services. There is no fix to print, because only the administrator knows who must connect.
 async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
-    let logins = admin.foreign_logins().await?.join(", ");
+    let logins = doctor::foreign_logins(admin).await?.join(", ");
     let what = format!("logins of other databases may connect to this one ({logins})");
     let why = "all databases share Postrider's roles, so these logins can read and change this outbox or inbox; \
                grant CONNECT on the database to its own logins, and revoke it from PUBLIC and from those roles";
@@ -129,7 +134,7 @@ async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<F
         spills: config.limits.spill_bytes > 0,
         feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),
     };
-    match Box::pin(postgres::rehearse_delivery(admin, target, workload)).await {
+    match Box::pin(doctor::rehearse_delivery(admin, target, workload)).await {
         Ok(rehearsal) => {
             rehearsal.failures.into_iter().map(from_error).chain(rehearsal.connections.map(finding)).collect()
         }
@@ -140,7 +145,7 @@ async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<F
 /// Returns the publication that `--fix` may alter. If it cannot be inspected, it is treated as shared.
 pub(super) async fn exclusive_publication(config: &Config) -> Option<String> {
     let admin = connect(config).await.ok()?;
-    admin.exclusive_publication(&build::target(config).ok()?).await.ok()?
+    operator::exclusive_publication(&admin, &build::target(config).ok()?).await.ok()?
 }
 
 /// Reports quarantined events.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, RelayTarget};
 use postrider_rabbitmq::{Endpoint, Settings, WriteFound, first_refused_key};
 
@@ -27,8 +28,8 @@ pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &C
         pairs.push((exchange.to_owned(), key.to_owned()));
     }
     for name in target.tables() {
-        if let Ok(mut table) = admin.describe_table(name).await
-            && admin.read_last_rows(&mut table).await.is_ok()
+        if let Ok(mut table) = operator::describe_table(admin, name).await
+            && operator::read_last_rows(admin, &mut table).await.is_ok()
         {
             pairs.extend(preview::destinations(config, name, &table));
         }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::{Admin, FoundEvents, FoundRow, RowProof, RowState, StoredEvent};
+use postrider_postgres::Admin;
+use postrider_postgres::internal::{FoundEvents, FoundRow, RowProof, RowState, StoredEvent, operator};
 use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Change, MappingSettings, Position, Unrouted, rfc3339_us};
 
@@ -53,7 +54,7 @@ pub(super) async fn collect(
             judge(&mut event, row, due_us, found.now_us, config);
             if let Some(aggregate) =
                 aggregate.filter(|_| row.row.id.is_none() && event.state == State::Delivered)
-                && admin.has_stored_events(slot, &aggregate).await?
+                && operator::has_stored_events(admin, slot, &aggregate).await?
             {
                 event.state = State::Unknown;
                 "the table has no id column, so this may be one of the aggregate's stored events"
@@ -71,7 +72,7 @@ pub(super) async fn collect(
         let mut event = Event::default();
         apply_stored(&mut event, row, found.now_us);
         if with_payload {
-            let message = admin.parked_message(slot, row.event.position, true).await?;
+            let message = operator::parked_message(admin, slot, row.event.position, true).await?;
             event.payload = Some(message.and_then(|message| message.body).into());
         }
         let at = events.iter().rposition(|other: &Event| other.time <= event.time).map_or(0, |at| at + 1);

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::Admin;
-use postrider_postgres::deferred::{self, LastFirst, Name, PAGE, Retried, Selection, Totals};
+use postrider_postgres::internal::deferred::{self, LastFirst, Name, PAGE, Retried, Selection, Totals};
 
 use crate::commands::{exit_code, failure, unconfirmed};
 use crate::output::table::{bytes, count, escape};

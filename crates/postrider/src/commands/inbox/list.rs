@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
-use postrider_postgres::deferred::{Message, Selection, oldest_first};
+use postrider_postgres::internal::deferred::{Message, Selection, oldest_first};
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRow};
 use postrider_relay::AggregateKey;
 use serde::Serialize;
@@ -59,7 +60,8 @@ pub(super) async fn list(
     // One more entry shows whether the list is complete.
     let wanted = limit.saturating_add(1).min(i32::MAX.cast_unsigned());
     // The rows of the inbox do not record their aggregates.
-    let rows = if aggregates.is_empty() { admin.inbox_rows(filter, wanted).await? } else { Vec::new() };
+    let rows =
+        if aggregates.is_empty() { operator::inbox_rows(admin, filter, wanted).await? } else { Vec::new() };
     let mut entries: Vec<_> = rows.into_iter().map(Entry::Row).collect();
     let selection = Selection {
         consumer: filter.consumer.clone(),

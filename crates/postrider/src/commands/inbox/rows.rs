@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::{Admin, InboxRecord, InboxRow, Prunable, prune_inbox};
+use postrider_postgres::internal::prune::prune_inbox;
+use postrider_postgres::internal::{operator, prune};
+use postrider_postgres::{Admin, InboxRecord, InboxRow, Prunable};
 
 use crate::commands::unconfirmed;
 use crate::output::progress::Progress;
@@ -23,7 +25,7 @@ pub(super) fn show(record: &InboxRecord, payload: bool, json: bool) -> anyhow::R
 
 /// Resets the attempts of a failed or unreconciled message.
 pub(super) async fn retry(admin: &Admin, row: &InboxRow) -> anyhow::Result<ExitCode> {
-    if !admin.inbox_retry(&row.consumer, &row.source, &row.message_id).await? {
+    if !operator::inbox_retry(admin, &row.consumer, &row.source, &row.message_id).await? {
         bail!("find a failed or unreconciled message with this id: see `postrider inbox list`");
     }
     print("the message will be processed on its next delivery\n")?;
@@ -61,7 +63,7 @@ pub(super) async fn discard(admin: &Admin, record: &InboxRecord, yes: bool) -> a
             escape_or_dash(row.last_error.as_deref())
         )));
     }
-    if !admin.inbox_discard(&row.consumer, &row.source, &row.message_id).await? {
+    if !operator::inbox_discard(admin, &row.consumer, &row.source, &row.message_id).await? {
         bail!("discard the row: it changed concurrently; see `postrider inbox show`");
     }
     print(&format!("deleted the row of {}\n", escape(&row.message_id)))?;
@@ -76,7 +78,7 @@ pub(super) async fn prune(
 ) -> anyhow::Result<ExitCode> {
     let kind = if rows.failed { "failed row" } else { "completed row" };
     if dry_run {
-        print(&format!("would delete {}\n", count(admin.inbox_prunable(rows).await?, kind)))?;
+        print(&format!("would delete {}\n", count(prune::inbox_prunable(admin, rows).await?, kind)))?;
         return Ok(ExitCode::SUCCESS);
     }
     if !yes {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::Admin;
-use postrider_postgres::deferred::{Message, PAGE, Selection, content, oldest_first};
+use postrider_postgres::internal::deferred::{Message, PAGE, Selection, content, oldest_first};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRow};
 use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 use serde::Serialize;
@@ -80,9 +81,11 @@ impl InboxCheck {
             return Ok(Self { admin: None, consumer, unknown_consumer: false });
         }
         let admin = Admin::connect(&crate::commands::server(config)?.allow_pooler()).await?;
-        if admin.has_inbox().await? {
+        if operator::has_inbox(&admin).await? {
             let unknown_consumer = match &consumer {
-                Some(name) => admin.inbox_rows(&all_states(Some(name), None), 1).await?.is_empty(),
+                Some(name) => {
+                    operator::inbox_rows(&admin, &all_states(Some(name), None), 1).await?.is_empty()
+                }
                 None => false,
             };
             return Ok(Self { admin: Some(admin), consumer, unknown_consumer });
@@ -122,7 +125,7 @@ impl InboxCheck {
     async fn query(&self, admin: &Admin, message: &ParkedMessage, id: &str) -> Result<Option<String>, Error> {
         // Filtering by a mistyped consumer name would hide the message's rows and bypass the check.
         let consumer = self.consumer.as_deref().filter(|_| !self.unknown_consumer);
-        let rows = admin.inbox_rows(&all_states(consumer, Some(id)), 100).await?;
+        let rows = operator::inbox_rows(admin, &all_states(consumer, Some(id)), 100).await?;
         if let Some(unknown_consumer) = self.consumer.as_deref().filter(|_| self.unknown_consumer) {
             return Ok(mistyped(unknown_consumer, &rows));
         }
@@ -130,7 +133,7 @@ impl InboxCheck {
             let name = escape(&row.consumer);
             let why = match row.status.as_str() {
                 "failed" if self.consumer.is_some() => {
-                    admin.inbox_retry(&row.consumer, &row.source, id).await?;
+                    operator::inbox_retry(admin, &row.consumer, &row.source, id).await?;
                     continue;
                 }
                 "failed" => format!(

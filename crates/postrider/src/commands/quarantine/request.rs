@@ -8,7 +8,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use postrider_postgres::{Admin, EventResult, Filter, ParkedEvent, RowState, SubmittedRequest};
+use postrider_postgres::internal::{RowState, operator};
+use postrider_postgres::{Admin, EventResult, Filter, ParkedEvent, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
@@ -128,7 +129,7 @@ pub(super) async fn preview_discard(
     filter: &Filter,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let totals = admin.parked_totals(slot, filter).await?;
+    let totals = operator::parked_totals(admin, slot, filter).await?;
     let output = ResultJson {
         verb: OperatorAction::Discard.as_str(),
         events: totals.events,
@@ -186,10 +187,10 @@ pub(super) async fn report(
     let result = async {
         let passed = wait_for_result(admin, request, wait).await?;
         let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
-        for group in admin.result_counts(request).await? {
+        for group in operator::result_counts(admin, request).await? {
             *counts.entry(status(&group.state, group.ours, passed)).or_default() += group.events;
         }
-        anyhow::Ok((passed, counts, admin.event_results(request, LISTED_MAX).await?))
+        anyhow::Ok((passed, counts, operator::event_results(admin, request, LISTED_MAX).await?))
     };
     let (passed, counts, outcomes) =
         result.await.with_context(|| format!("wait for the result of {}", request_ids(request)))?;
@@ -223,7 +224,7 @@ async fn wait_for_result(admin: &Admin, request: &SubmittedRequest, wait: Durati
     let mut passed = false;
     loop {
         let began = Instant::now();
-        let progress = admin.request_progress(request).await?;
+        let progress = operator::request_progress(admin, request).await?;
         // Use `passed` from the previous poll: only a query that starts after that sees all of the relay's
         // changes.
         let finished = progress.released == 0 && (progress.untouched == 0 || passed);

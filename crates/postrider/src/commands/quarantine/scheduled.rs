@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use postrider_postgres::{Admin, Cancellation, Filter, ParkedEvent, RelayTarget, RowState, SubmittedRequest};
+use postrider_postgres::internal::{Cancellation, RowState, operator, preflight};
+use postrider_postgres::{Admin, Filter, ParkedEvent, RelayTarget, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
@@ -26,9 +27,9 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
         Scheduled::Remap { filter, .. } => filter.required("rebuild")?,
     };
     let admin = connect_for(config, &filter).await?;
-    admin.require_current_schema().await?;
+    preflight::require_current_schema(&admin).await?;
     let target = build::target(config)?;
-    if !admin.has_active_relay(&target).await? {
+    if !operator::has_active_relay(&admin, &target).await? {
         notice(
             "no relay is active, so this omits the events that were written since it stopped; postrider find shows them",
         );
@@ -39,7 +40,7 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
         Scheduled::Remap { output, .. } => rebuild(&admin, config, &filter, output.json).await,
         Scheduled::Send(args) => {
             SubmittedRequest::check_possible(&admin, &target).await?;
-            let submitted = admin.send_scheduled(slot, &filter).await?;
+            let submitted = operator::send_scheduled(&admin, slot, &filter).await?;
             if submitted.commands.is_empty() && !args.output.json {
                 print("nothing to send: no such event is scheduled\n")?;
                 return Ok(ExitCode::SUCCESS);
@@ -78,7 +79,7 @@ async fn list(
     json: bool,
 ) -> anyhow::Result<ExitCode> {
     // One extra row shows whether the limit truncates the result.
-    let mut positions = admin.scheduled_positions(slot, filter, limit.saturating_add(1)).await?;
+    let mut positions = operator::scheduled_positions(admin, slot, filter, limit.saturating_add(1)).await?;
     let is_truncated = positions.len() as u64 > limit;
     if is_truncated {
         positions.pop();
@@ -86,7 +87,7 @@ async fn list(
     let mut table = Table::new(&HEADER);
     let mut array = json.then(JsonArray::default);
     for page in positions.chunks(PAGE_ROWS) {
-        let page = admin.scheduled_events(slot, page).await?;
+        let page = operator::scheduled_events(admin, slot, page).await?;
         let page: Vec<_> = page.into_iter().map(|(event, due_at)| EventJson { event, due_at }).collect();
         match &mut array {
             Some(array) => array.print(&page)?,
@@ -112,7 +113,7 @@ struct RemapJson {
 }
 
 async fn rebuild(admin: &Admin, config: &Config, filter: &Filter, json: bool) -> anyhow::Result<ExitCode> {
-    let positions = admin.scheduled_positions(&config.postgres.slot, filter, u64::MAX).await?;
+    let positions = operator::scheduled_positions(admin, &config.postgres.slot, filter, u64::MAX).await?;
     let (events, rebuilt) = (positions.len() as u64, remap::remap(admin, config, &positions).await?);
     if json {
         print_json(&RemapJson { events, rebuilt })?;
@@ -145,7 +146,7 @@ async fn cancel(
     if !due.is_empty() {
         is_certain = withdrawal.wait(admin, target, WITHDRAW_TIMEOUT).await?.is_empty();
         // The relay marks the row of an event that it has delivered. Before release 0.4, it deleted the row.
-        let rows = admin.stored_events_at(slot, &due).await?;
+        let rows = operator::stored_events_at(admin, slot, &due).await?;
         let stopped = rows.iter().filter(|row| row.event.state != RowState::Delivered.as_str()).count();
         cancelled -= (due.len() - stopped) as u64;
     }

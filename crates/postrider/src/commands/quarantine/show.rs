@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, MessageRest, ParkedEvent, ParkedMessage};
 use serde::Serialize;
 
@@ -36,7 +37,9 @@ pub(super) async fn show(
     while let Some(positions) = pages.next().await? {
         for position in positions {
             // The row may have been deleted since its position was read.
-            let Some(message) = admin.parked_message(slot, position, payload).await? else { continue };
+            let Some(message) = operator::parked_message(admin, slot, position, payload).await? else {
+                continue;
+            };
             let ParkedMessage { event, rest, body } = message;
             let payload = payload.then(|| Payload::from(body));
             if let Some(array) = &mut array {

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Admin, RelayTarget, ReplayPlan, ReplayTo};
+use postrider_postgres::internal::{ReplayTo, operator, preflight};
+use postrider_postgres::{Admin, RelayTarget, ReplayPlan};
 use postrider_relay::Lsn;
 
 use super::window::{Batch, Window};
@@ -94,9 +95,10 @@ impl<'a> Submission<'a> {
             let events = self.window.room_for(&sizes);
             if events > 0 {
                 let rows: Vec<_> = page.drain(..events).collect();
-                self.asked += self.admin.submit_replay_rows(self.target, plan, &rows, to, self.id).await?;
+                self.asked +=
+                    operator::submit_replay_rows(&self.admin, self.target, plan, &rows, to, self.id).await?;
                 self.rows += events;
-                self.end = self.admin.source_end(self.target.slot()).await?;
+                self.end = preflight::source_end(&self.admin, self.target.slot()).await?;
                 let bytes = sizes.drain(..events).sum();
                 self.window.push(Batch { events, bytes, submitted: self.asked, end: self.end });
                 self.last_progress = Instant::now();
@@ -117,7 +119,9 @@ impl<'a> Submission<'a> {
         loop {
             let is_settled = self.confirmed >= self.end
                 && match self.id {
-                    Some(id) => !self.admin.has_waiting_replay_rows(self.target.slot(), id).await?,
+                    Some(id) => {
+                        !operator::has_waiting_replay_rows(&self.admin, self.target.slot(), id).await?
+                    }
                     None => true,
                 };
             // This also reads the final counts.
@@ -128,9 +132,10 @@ impl<'a> Submission<'a> {
             }
         }
         if let Some(id) = self.id {
-            (self.scheduled, self.dropped) = self.admin.unsent_replay_rows(self.target.slot(), id).await?;
+            (self.scheduled, self.dropped) =
+                operator::unsent_replay_rows(&self.admin, self.target.slot(), id).await?;
             if self.scheduled == 0 {
-                self.admin.finish_replay(id).await?;
+                operator::finish_replay(&self.admin, id).await?;
             }
         }
         Ok(None)
@@ -141,13 +146,13 @@ impl<'a> Submission<'a> {
         let slot = self.target.slot();
         if tokio::time::timeout(pause, self.signals.next()).await.is_ok() {
             if self.id.is_some() {
-                self.admin.cancel_replay(slot, self.id).await?;
+                operator::cancel_replay(&self.admin, slot, self.id).await?;
             }
             return Ok(Some(Interruption::Cancelled));
         }
-        let confirmed = self.admin.confirmed(self.target).await?.unwrap_or_default();
+        let confirmed = preflight::confirmed(&self.admin, self.target).await?.unwrap_or_default();
         let (done, unrouted, is_cancelled) = match self.id {
-            Some(id) => self.admin.replay_progress(slot, id).await?,
+            Some(id) => operator::replay_progress(&self.admin, slot, id).await?,
             None => (0, 0, false),
         };
         // Beyond the last request, the position moves only because of other events.

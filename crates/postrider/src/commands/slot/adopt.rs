@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::internal::source;
 use postrider_postgres::{Admin, Continuity, RelayTarget};
 use serde::Serialize;
 
@@ -41,7 +42,7 @@ pub(super) async fn adopt(
         (Step::Adopt, Some(problem)) => problem,
         _ => return Err(seen.into_error().into()),
     };
-    let continuity = admin.assess_slot(target, &seen.inspection).await?;
+    let continuity = source::assess_slot(admin, target, &seen.inspection).await?;
     let gap = continuity == Continuity::Gap;
     let effect = if gap {
         "the slot may skip events, so adopting it records a gap, which `postrider recover` repairs from the outbox"

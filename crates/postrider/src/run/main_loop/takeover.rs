@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use postrider_postgres::{Admin, RelayTarget, Server, check_takeover};
+use postrider_postgres::internal::doctor::check_takeover;
+use postrider_postgres::{Admin, RelayTarget, Server};
 use postrider_rabbitmq::{Settings, State, WriteFound, inspect};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

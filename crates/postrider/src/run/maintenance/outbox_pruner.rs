@@ -1,5 +1,6 @@
 //! Deletes old outbox rows on a schedule.
 
+use postrider_postgres::internal::prune;
 use postrider_postgres::{Admin, Error, Pruned, Reason, RelayTarget, Retention, Server};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
@@ -27,10 +28,12 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
 
 async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> Result<Vec<Pruned>, Error> {
     let admin = Admin::connect(server).await?;
-    let delivered = admin.delivered_xid(target).await?;
+    let delivered = prune::delivered_xid(&admin, target).await?;
     let mut tables = Vec::new();
     for table in target.tables() {
-        tables.push(admin.outbox_prune(target, table, retention, delivered, false, &mut |_, _| {}).await?);
+        tables.push(
+            prune::outbox_prune(&admin, target, table, retention, delivered, false, &mut |_, _| {}).await?,
+        );
     }
     Ok(tables)
 }

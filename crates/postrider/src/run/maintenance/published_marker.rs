@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use postrider_postgres::internal::prune;
 use postrider_postgres::{Error, Server};
 use postrider_relay::RowFilter;
 use tokio::time::{Instant, sleep};
@@ -31,7 +32,7 @@ pub(super) async fn run(Context { config, target, health_state, .. }: &Context, 
         let (started, published_before) = (Instant::now(), published());
         let pass = async {
             let admin = reuse_or_connect(connection.take(), server).await?;
-            let rows = admin.mark_published(target, filter.as_ref()).await?;
+            let rows = prune::mark_published(&admin, target, filter.as_ref()).await?;
             debug!(rows, "marked outbox rows as published");
             connection = Some(admin);
             Ok::<_, Error>(rows)

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, Filter, Server};
 use postrider_relay::Reason;
 use tokio::time::{sleep, timeout};
@@ -45,15 +46,18 @@ pub(super) async fn run(context: &Context, server: &Server) {
 
 async fn count(server: &Server, slot: &str) -> Result<(Counts, Vec<Undelivered>), Error> {
     let admin = Admin::connect(server).await?;
-    let counts = admin.undelivered(slot).await?.reasons;
+    let counts = operator::undelivered(&admin, slot).await?.reasons;
     let reasons: Vec<_> = Reason::ALL.into_iter().filter(|reason| *reason != Reason::Follower).collect();
     // Asking for more rows than there are would read all the followers too.
     let failed: u64 = reasons.iter().filter_map(|reason| counts.get(reason.as_str())).sum();
     let rows = u32::try_from(failed).unwrap_or(u32::MAX).min(CANDIDATES);
     let filter = Filter { reasons, ..Filter::default() };
-    let positions = admin.parked_positions(slot, &filter, false, None, rows).await?;
+    let positions = operator::parked_positions(&admin, slot, &filter, false, None, rows).await?;
     let mut examples: Vec<Undelivered> = Vec::new();
-    for event in admin.parked_events(slot, &positions).await?.into_iter().filter_map(Undelivered::quarantined)
+    for event in operator::parked_events(&admin, slot, &positions)
+        .await?
+        .into_iter()
+        .filter_map(Undelivered::quarantined)
     {
         if !examples.iter().any(|other| (other.reason, &other.route) == (event.reason, &event.route)) {
             examples.push(event);

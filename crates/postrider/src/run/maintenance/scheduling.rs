@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use postrider_postgres::{
-    Activity, Admin, Error, FatalProblem, RelayTarget, Remaining, Server, check_partitions,
-    sweep_cancellations, sweep_timers,
-};
+use postrider_postgres::internal::prune::{check_partitions, sweep_cancellations, sweep_timers};
+use postrider_postgres::internal::{Activity, Remaining, quarantine};
+use postrider_postgres::{Admin, Error, FatalProblem, RelayTarget, Server};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
@@ -60,7 +59,8 @@ impl History {
         if reads_rows {
             self.row_check = Some((Instant::now(), activity.outbox_updates));
         }
-        let mut problems = admin.check_due_times(target, &config.outbox.due, reads_rows).await?;
+        let mut problems =
+            quarantine::check_due_times(&admin, target, &config.outbox.due, reads_rows).await?;
         // A relay that prunes creates the partitions, and logs a failure to do so.
         if config.prune.older_than.is_none() {
             problems.extend(check_partitions(&admin, target).await?);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, Continuity, DeliveredBefore, DeliveredPosition, Error, FatalProblem, Inspection, Progress, Reason,
     Recovery, RelayTarget, SlotOptions, SlotRepair, Source, TimelineHistory,
@@ -158,7 +159,7 @@ impl Driver {
         *self.known.lock() = known;
         let step = step?;
         if run.has_lock {
-            admin.unlock_recovery(target.slot()).await?;
+            source::unlock_recovery(admin, target.slot()).await?;
         }
         Ok((step, run.seen.expect("a step follows an observation")))
     }
@@ -193,7 +194,7 @@ impl Driver {
         target: &RelayTarget,
         delivered: Option<&DeliveredPosition>,
     ) -> Result<(Facts, Seen), Error> {
-        let inspection = Box::new(admin.inspect(target).await?);
+        let inspection = Box::new(preflight::inspect(admin, target).await?);
         let evidence = self.gather(admin, target, &inspection, delivered).await?;
         let (facts, problem) = Facts::of(&inspection, target, &evidence, Instant::now());
         Ok((facts, Seen { inspection, problem, continuity: evidence.continuity }))
@@ -216,7 +217,8 @@ impl Driver {
             return Ok(evidence);
         }
         let Memory { unreadable, has_polled, .. } = self.memory.lock().clone();
-        evidence.dropped_schema = admin.dropped_polling_schema(target, inspection, has_polled).await?;
+        evidence.dropped_schema =
+            source::dropped_polling_schema(admin, target, inspection, has_polled).await?;
         if evidence.dropped_schema.is_some() {
             return Ok(evidence);
         }
@@ -226,28 +228,29 @@ impl Driver {
                 return Err(Error::Outage(format!("{} is a standby now", admin.endpoint())));
             }
             // This also rules out a pooler, and a switch that dropped the slot during the inspection.
-            admin.require_source(slot, Source::Wal).await?;
+            preflight::require_source(admin, slot, Source::Wal).await?;
         }
         evidence.unreadable =
             unreadable.and_then(|(start, lost)| (Some(start) == SlotStart::of(inspection)).then_some(lost));
-        evidence.is_restored = facts.problem == Some(Reason::NoSlot) && admin.is_restored(slot).await?;
+        evidence.is_restored =
+            facts.problem == Some(Reason::NoSlot) && preflight::is_restored(admin, slot).await?;
         if facts.holder.is_none() {
             evidence.blocked_relay = blocked_relay(admin, slot).await?;
         }
         evidence.has_copies = matches!(self.policy, Policy::Run { auto: true, .. } | Policy::Recover)
             && inspection.backfill().is_some()
-            && admin.has_started_backfill(target).await?;
+            && source::has_started_backfill(admin, target).await?;
         let is_promoted = streams && facts.slot == Slot::Readable && inspection.awaits_adoption(target);
         let mut history = TimelineHistory::default();
         if is_promoted || (delivered.is_some() && facts.slot == Slot::Missing) {
-            history = admin.timeline_history(target).await?;
+            history = source::timeline_history(admin, target).await?;
         }
         evidence.continuity = is_promoted.then(|| inspection.continuity(delivered, &history));
         if delivered.is_some_and(|delivered| delivered.is_rolled_back(inspection, &history)) {
             self.warn_once("the database has gone back: it lacks WAL that this relay has already read");
         } else if matches!(facts.problem, Some(Reason::NoSlot | Reason::SlotElsewhere))
             && !inspection.awaits_adoption(target)
-            && (evidence.is_restored || admin.has_moved_since(inspection).await?)
+            && (evidence.is_restored || preflight::has_moved_since(admin, inspection).await?)
         {
             self.warn_once(
                 "the database may have gone back: its slot is gone, as after a restore, a copy or a failover",
@@ -264,8 +267,7 @@ impl Driver {
 }
 
 pub(super) async fn blocked_relay(admin: &Admin, slot: &str) -> Result<Option<Holder>, Error> {
-    Ok(admin
-        .unsendable_lock(slot)
+    Ok(source::unsendable_lock(admin, slot)
         .await?
         .map(|lock| Holder::Blocked { pid: lock.pid, is_settled: lock.is_settled }))
 }
@@ -293,21 +295,22 @@ impl Database for Run<'_> {
         let on_progress = &mut |progress| (self.driver.on_progress)(&progress);
         match step {
             Step::Lock => {
-                admin.lock_recovery(slot).await?;
+                source::lock_recovery(&admin, slot).await?;
                 self.has_lock = true;
             }
-            Step::RecordGap => admin.record_moved_slot(slot).await?,
+            Step::RecordGap => setup::record_moved_slot(&admin, slot).await?,
             Step::Adopt => self.adopt(seen).await?,
             Step::Measure => return self.measure(seen).await,
-            Step::DropSlot => drop(admin.slot_drop(slot).await?),
+            Step::DropSlot => drop(setup::slot_drop(&admin, slot).await?),
             Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
-            Step::FinishBackfill => drop(admin.finish_backfill(target).await?),
+            Step::FinishBackfill => drop(source::finish_backfill(&admin, target).await?),
             // The transaction that switches repeats the checks of the decision, because a relay may run until then.
             Step::RecordSource(Source::Wal) => {
-                Box::pin(admin.switch_to_wal(target, self.driver.options, on_progress)).await?;
+                Box::pin(setup::switch_to_wal(&admin, target, self.driver.options, on_progress)).await?;
             }
             Step::RecordSource(Source::Polling) | Step::CopyToPolling => {
-                Box::pin(admin.switch_to_polling(target, step == Step::CopyToPolling, on_progress)).await?;
+                Box::pin(setup::switch_to_polling(&admin, target, step == Step::CopyToPolling, on_progress))
+                    .await?;
             }
             _ => unreachable!("{step:?} is final or belongs to a named slot"),
         }
@@ -320,9 +323,9 @@ impl Run<'_> {
         let Seen { inspection, problem, .. } = seen;
         let continuity = match seen.continuity {
             Some(continuity) => continuity,
-            None => self.admin.assess_slot(self.target, inspection).await?,
+            None => source::assess_slot(&self.admin, self.target, inspection).await?,
         };
-        if !self.admin.adopt_slot(self.target, inspection, continuity).await? {
+        if !source::adopt_slot(&self.admin, self.target, inspection, continuity).await? {
             let slot = self.target.slot();
             return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));
         }
@@ -347,7 +350,8 @@ impl Run<'_> {
         let is_gap = seen.problem.as_ref().is_some_and(|problem| problem.reason == Reason::ExistingRows);
         let recovery =
             self.driver.recovery(seen, if is_gap { SlotRepair::None } else { SlotRepair::Replace });
-        let (rows, probably_delivered) = self.admin.measure_backfill(self.target, &recovery.backfill).await?;
+        let (rows, probably_delivered) =
+            source::measure_backfill(&self.admin, self.target, &recovery.backfill).await?;
         let outcome = Outcome::Measured { rows, probably_delivered };
         if outcome.is_excessive() {
             warn!(
@@ -366,14 +370,15 @@ impl Run<'_> {
         let what = &recovery.problem.what;
         if metrics.is_some() {
             info!("preparing a recovery: {what}");
-            if admin.is_backfill_order_approximate(target, &recovery.backfill).await? {
+            if source::is_backfill_order_approximate(&admin, target, &recovery.backfill).await? {
                 warn!("{APPROXIMATE_ORDER}");
             }
         }
-        admin.repair(target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
+        setup::repair(&admin, target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
         if let Some(metrics) = metrics {
             metrics.count_recovery();
-            let rows = admin.inspect(target).await?.backfill().map_or(0, |backfill| backfill.rows);
+            let rows =
+                preflight::inspect(&admin, target).await?.backfill().map_or(0, |backfill| backfill.rows);
             warn!(
                 rows,
                 "recovering automatically because {what}: rows not known to be delivered are sent from the outbox; events \

@@ -1,5 +1,6 @@
 //! Runs the loop for `slot drop` and `slot advance`, which need neither the schema nor a relay's configuration.
 
+use postrider_postgres::internal::setup;
 use postrider_postgres::{Admin, AdvanceTo, Error};
 
 use super::driver::blocked_relay;
@@ -43,7 +44,7 @@ impl<'a> NamedSlot<'a> {
 
 impl Database for NamedSlot<'_> {
     async fn observe(&mut self) -> Result<Facts, Error> {
-        let slot = self.admin.slot_list().await?.into_iter().find(|slot| slot.name == self.name);
+        let slot = setup::slot_list(&self.admin).await?.into_iter().find(|slot| slot.name == self.name);
         let mut facts = Facts::of_listed(slot.as_ref(), self.is_named);
         facts.holder = facts.holder.or(blocked_relay(self.admin, self.name).await?);
         self.found = self.found.take().or(slot);
@@ -52,9 +53,10 @@ impl Database for NamedSlot<'_> {
 
     async fn perform(&mut self, step: Step) -> Result<Outcome, Error> {
         match step {
-            Step::DropSlot => drop(self.admin.slot_drop(self.name).await?),
+            Step::DropSlot => drop(setup::slot_drop(&self.admin, self.name).await?),
             Step::AdvanceSlot => {
-                self.position = AdvanceTo::Lsn(self.admin.slot_advance(self.name, self.position).await?);
+                self.position =
+                    AdvanceTo::Lsn(setup::slot_advance(&self.admin, self.name, self.position).await?);
             }
             _ => unreachable!("{step:?} is final or needs a relay's configuration"),
         }

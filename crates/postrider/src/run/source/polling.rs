@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
 };
@@ -79,28 +80,28 @@ impl Settings {
     ) -> Result<Attempt, Error> {
         // With several hosts, a kept connection could lead to a former primary.
         let admin = reuse_or_connect(standby.filter(|admin| !admin.has_other_hosts()), &self.server).await?;
-        let standbys = admin.standbys().await?;
+        let standbys = preflight::standbys(&admin).await?;
         self.take_lease(admin, holder, is_first).await.map_err(|error| standbys.explain(error))
     }
 
     async fn take_lease(self, admin: Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
         let target = &self.target;
-        admin.require_source(target.slot(), Source::Polling).await?;
+        preflight::require_source(&admin, target.slot(), Source::Polling).await?;
         self.supported.clone()?;
         if is_first {
-            check_at_startup(&admin, target, &admin.check_polling(target, false).await?).await?;
+            check_at_startup(&admin, target, &preflight::check_polling(&admin, target, false).await?).await?;
         }
         let lease = match Lease::acquire(&admin, target, holder, self.polling.lease).await {
             Err(Error::Standby { .. }) => {
-                let finished = self.end.is_some() && admin.confirmed(target).await? >= self.end;
+                let finished = self.end.is_some() && preflight::confirmed(&admin, target).await? >= self.end;
                 return Ok(Attempt::Standby { admin, finished });
             }
             lease => lease?,
         };
-        if admin.record_polled_timeline(target.slot()).await? {
+        if preflight::record_polled_timeline(&admin, target.slot()).await? {
             warn!("the database may have gone back: it was restored, copied or promoted; {GONE_BACK_ADVICE}");
         }
-        admin.check_captured_numbers(target).await?;
+        source::check_captured_numbers(&admin, target).await?;
         let inspection = monitor::check(&self, &admin).await?;
         let tables = inspection.poller().map(|poller| poller.followed_tables(target)).unwrap_or_default();
         let stream = PollStream::start(lease, self.polling.interval, tables.clone(), self.end).await?;

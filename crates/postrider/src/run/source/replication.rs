@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, OptionFuture};
+use postrider_postgres::internal::setup;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
     SlotStream,
@@ -399,7 +400,8 @@ impl EventSource for Replication {
                 // There is no walsender to acknowledge to, so advance the slot with SQL.
                 let to = AdvanceTo::Lsn(last?.lsn());
                 let advance = async {
-                    Admin::connect(&self.session_server).await?.slot_advance(self.target.slot(), to).await
+                    setup::slot_advance(&Admin::connect(&self.session_server).await?, self.target.slot(), to)
+                        .await
                 };
                 timeout(limit, advance).await.ok()?.ok()
             }

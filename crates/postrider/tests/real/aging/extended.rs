@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use postrider_postgres::{Activity, Admin, Quarantine, check_partitions, sweep_cancellations, sweep_timers};
+use postrider_postgres::internal::prune::{check_partitions, sweep_cancellations, sweep_timers};
+use postrider_postgres::internal::{Activity, quarantine};
+use postrider_postgres::{Admin, Quarantine};
 use postrider_relay::quarantine::task::{Task, TaskOutput};
 
 use super::fixture::Dimension::{
@@ -83,10 +85,10 @@ async fn measure(database: &OldDatabase, operation: Operation) -> Result<Cost> {
             Operation::Command(_) | Operation::Check => drop(admin.inspect(&target).await?),
             Operation::IdlePass => {
                 Activity::read(&admin, &target).await?;
-                admin.check_due_times(&target, "", false).await?;
+                quarantine::check_due_times(&admin, &target, "", false).await?;
                 check_partitions(&admin, &target).await?;
             }
-            Operation::DueTimeCheck => drop(admin.check_due_times(&target, "", true).await?),
+            Operation::DueTimeCheck => drop(quarantine::check_due_times(&admin, &target, "", true).await?),
             Operation::TimerSweep => ensure!(sweep_timers(&admin, &target).await?.unexamined == 0),
             Operation::CancellationSweep => {
                 ensure!(sweep_cancellations(&admin, &target).await?.unexamined == 0);

@@ -9,6 +9,7 @@ mod extended;
 mod interface;
 mod record;
 mod scenario;
+mod statements;
 mod waiting;
 
 use std::path::{Path, PathBuf};

@@ -8,6 +8,7 @@ use postrider_relay::{Frame, Lsn};
 
 use super::SlotStream;
 use crate::connect::sqlstate::Operation;
+use crate::preflight;
 use crate::sql::checkpoint::Checkpoint;
 use crate::sql::quote::literal;
 
@@ -15,7 +16,7 @@ impl SlotStream {
     /// Returns the position to acknowledge, or `None` if an event arrives or anything fails. The caller must have
     /// acknowledged every transaction received so far, and must apply a timeout.
     pub(super) async fn consume_remaining_wal(&mut self) -> Option<Lsn> {
-        let inspection = self.admin.check(&self.target, Some(self.walsender_pid)).await.ok()?;
+        let inspection = preflight::check(&self.admin, &self.target, Some(self.walsender_pid)).await.ok()?;
         // A checkpoint would declare the rows of an unfinished backfill delivered.
         if inspection.record.as_ref().is_some_and(|record| record.existing_sent < record.existing_rows) {
             return None;
@@ -31,7 +32,7 @@ impl SlotStream {
     async fn record_and_pass(&mut self, checkpoint: Option<&Checkpoint>) -> Option<Lsn> {
         let statement = record_own_commit(self.target.slot(), checkpoint);
         self.admin.batch("record the drain", Operation::Relay, &statement).await.ok()?;
-        let position = self.admin.check(&self.target, None).await.ok()?.record?.watermark?;
+        let position = preflight::check(&self.admin, &self.target, None).await.ok()?.record?.watermark?;
         loop {
             match self.next().await.ok()? {
                 Frame::Keepalive { wal_end, .. } if wal_end >= position => return Some(position),

@@ -1,5 +1,6 @@
 //! Checks the triggers of a polling session periodically, records gaps, and measures the backlog.
 
+use postrider_postgres::internal::preflight;
 use postrider_postgres::{Admin, Error, Inspection};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -15,10 +16,10 @@ const FAILURES_MAX: u32 = 3;
 /// Checks once, and applies `recover.auto`.
 pub(super) async fn check(settings: &Settings, admin: &Admin) -> Result<Box<Inspection>, Error> {
     let target = &settings.target;
-    let mut inspection = admin.check_polling(target, true).await?;
+    let mut inspection = preflight::check_polling(admin, target, true).await?;
     if let Some(repair) = settings.repair.as_ref().filter(|repair| repair.is_due(target, &inspection)) {
         Box::pin(repair.run(admin, target, None)).await?;
-        inspection = admin.check_polling(target, true).await?;
+        inspection = preflight::check_polling(admin, target, true).await?;
     }
     let pending = inspection.poller().map(|poller| Pending {
         events: poller.pending_events,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
 
@@ -46,7 +47,7 @@ impl Replication {
                 if let Some(upkeep) = upkeep {
                     upkeep.run(&connection, target.slot()).await?;
                 }
-                let mut inspection = connection.check(&target, walsender_pid).await;
+                let mut inspection = preflight::check(&connection, &target, walsender_pid).await;
                 if let (Some(_), Err(Error::Stop(problem))) = (upkeep, &inspection)
                     && problem.reason == Reason::SlotReplaced
                 {
@@ -55,12 +56,12 @@ impl Replication {
                         .run(&connection, &target, None)
                         .await
                     {
-                        Ok(_) => connection.check(&target, None).await,
+                        Ok(_) => preflight::check(&connection, &target, None).await,
                         Err(error) => Err(error),
                     };
                 }
                 if let (Some(pid), Ok(_)) = (lagging, &inspection) {
-                    is_busy = connection.is_walsender_busy(pid).await.ok();
+                    is_busy = source::is_walsender_busy(&connection, pid).await.ok();
                 }
                 if !matches!(inspection, Err(Error::Outage(_))) {
                     admin = Some(connection);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::TryFutureExt as _;
+use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
     Source, StandbyFacts, TimelineHistory,
@@ -66,7 +67,7 @@ pub(super) struct Connected {
 impl Connector {
     async fn run(self) -> Result<Found, Error> {
         let admin = Admin::connect(&self.server).await?;
-        let standbys = admin.standbys().await?;
+        let standbys = preflight::standbys(&admin).await?;
         self.prepare(admin).await.map_err(|error| standbys.explain(error))
     }
 
@@ -86,7 +87,7 @@ impl Connector {
             }
             _ => {}
         }
-        let inspection = Box::new(admin.check(target, None).await?);
+        let inspection = Box::new(preflight::check(&admin, target, None).await?);
         if !self.has_connected {
             check_at_startup(&admin, target, &inspection).await?;
         }
@@ -118,11 +119,11 @@ impl Replication {
         self.end_session(State::Connecting(Box::pin(async move {
             if let Some(lock_holder) = lock_holder {
                 if skip {
-                    let end = lock_holder.end_of_undecodable_wal(&connector.target).await?;
-                    lock_holder.slot_advance(connector.target.slot(), AdvanceTo::Lsn(end)).await?;
+                    let end = source::end_of_undecodable_wal(&lock_holder, &connector.target).await?;
+                    setup::slot_advance(&lock_holder, connector.target.slot(), AdvanceTo::Lsn(end)).await?;
                 }
                 // If this fails, the connection is gone and the lock with it.
-                lock_holder.unlock_slot().await.ok();
+                source::unlock_slot(&lock_holder).await.ok();
             }
             connector.run().await
         })));
@@ -159,8 +160,8 @@ impl Replication {
         let (target, report_every) = (self.target.clone(), self.report_every);
         let standbys = inspection.standbys.clone();
         let connect = async move {
-            let history = admin.timeline_history(&target).await?;
-            admin.repair_earlier_restore(target.slot()).await?;
+            let history = source::timeline_history(&admin, &target).await?;
+            preflight::repair_earlier_restore(&admin, target.slot()).await?;
             let delivered = SlotStream::start_storing_positions(&admin, target.slot()).await?;
             // A backfill leaves the slot where it is.
             let start = if sends_backfill { Lsn(0) } else { delivered };

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use postrider_postgres::internal::{setup, source};
 use postrider_postgres::{Admin, AdvanceTo, Error, FatalProblem, Inspection, Reason, SlotStream};
 use postrider_relay::{Frame, Lsn};
 use tokio::time::timeout;
@@ -126,10 +127,10 @@ pub(super) struct Upkeep {
 impl Upkeep {
     pub(super) async fn run(self, admin: &Admin, slot: &str) -> Result<(), Error> {
         // Take the lock every time, because the connection may be a new one.
-        admin.lock_slot(slot, self.skip_to, self.allow_skip).await?;
+        source::lock_slot(admin, slot, self.skip_to, self.allow_skip).await?;
         if let Some(lsn) = self.advance_to {
             // If this fails, the next check tries again.
-            timeout(ADVANCE_TIMEOUT, admin.slot_advance(slot, AdvanceTo::Lsn(lsn))).await.ok();
+            timeout(ADVANCE_TIMEOUT, setup::slot_advance(admin, slot, AdvanceTo::Lsn(lsn))).await.ok();
         }
         Ok(())
     }

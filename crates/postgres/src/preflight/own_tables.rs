@@ -73,41 +73,37 @@ select format('autovacuum is disabled for %s', name), 'the table grows with ever
 from ours where polling and exists (
     select from pg_options_to_table(reloptions) where case option_name when 'autovacuum_enabled' then not option_value::boolean end)";
 
-impl Admin {
-    /// Fails if polling is impossible or unsafe. The error is an outage, so a relay reports the cause and the fix, and
-    /// continues once it is applied.
-    pub(crate) async fn check_own_tables(&self) -> Result<(), Error> {
-        let problems: Vec<String> =
-            self.own_table_problems().await?.iter().map(ToString::to_string).collect();
-        if problems.is_empty() { Ok(()) } else { Err(Error::Outage(problems.join("\n"))) }
-    }
+/// Fails if polling is impossible or unsafe. The error is an outage, so a relay reports the cause and the fix, and
+/// continues once it is applied.
+pub(crate) async fn check_own_tables(admin: &Admin) -> Result<(), Error> {
+    let problems: Vec<String> = own_table_problems(admin).await?.iter().map(ToString::to_string).collect();
+    if problems.is_empty() { Ok(()) } else { Err(Error::Outage(problems.join("\n"))) }
+}
 
-    /// Lists what makes polling impossible or unsafe.
-    pub(crate) async fn own_table_problems(&self) -> Result<Vec<FatalProblem>, Error> {
-        self.find(PROBLEMS).await
-    }
+/// Lists what makes polling impossible or unsafe.
+pub(crate) async fn own_table_problems(admin: &Admin) -> Result<Vec<FatalProblem>, Error> {
+    find(admin, PROBLEMS).await
+}
 
-    /// Replaces a fatal error with its cause, if that is a property of these tables.
-    pub(super) async fn blame_own_tables(&self, error: Error) -> Error {
-        match error {
-            Error::Stop(_) => self.check_own_tables().await.err().unwrap_or(error),
-            other => other,
-        }
+/// Replaces a fatal error with its cause, if that is a property of these tables.
+pub(crate) async fn blame_own_tables(admin: &Admin, error: Error) -> Error {
+    match error {
+        Error::Stop(_) => check_own_tables(admin).await.err().unwrap_or(error),
+        other => other,
     }
+}
 
-    /// Lists what makes polling slower or visible to the application.
-    #[doc(hidden)]
-    pub async fn polling_warnings(&self) -> Result<Vec<FatalProblem>, Error> {
-        self.find(WARNINGS).await
-    }
+/// Lists what makes polling slower or visible to the application.
+pub async fn polling_warnings(admin: &Admin) -> Result<Vec<FatalProblem>, Error> {
+    find(admin, WARNINGS).await
+}
 
-    async fn find(&self, query: &str) -> Result<Vec<FatalProblem>, Error> {
-        let statement = format!("{OBJECTS} {query} order by 1, 3");
-        let rows = self.query("check the polling tables", Operation::Poll, &statement, &[]).await?;
-        let problems = rows.chunk_by(|a, b| a.get::<_, &str>(0) == b.get::<_, &str>(0)).map(|rows| {
-            FatalProblem::new(Reason::Rights, rows[0].get::<_, &str>(0), rows[0].get::<_, &str>(1))
-                .fixes(rows.iter().map(|row| row.get::<_, &str>(2)))
-        });
-        Ok(problems.collect())
-    }
+async fn find(admin: &Admin, query: &str) -> Result<Vec<FatalProblem>, Error> {
+    let statement = format!("{OBJECTS} {query} order by 1, 3");
+    let rows = admin.query("check the polling tables", Operation::Poll, &statement, &[]).await?;
+    let problems = rows.chunk_by(|a, b| a.get::<_, &str>(0) == b.get::<_, &str>(0)).map(|rows| {
+        FatalProblem::new(Reason::Rights, rows[0].get::<_, &str>(0), rows[0].get::<_, &str>(1))
+            .fixes(rows.iter().map(|row| row.get::<_, &str>(2)))
+    });
+    Ok(problems.collect())
 }

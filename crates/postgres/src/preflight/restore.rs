@@ -1,0 +1,117 @@
+//! What a restored or copied database needs before a relay continues in it.
+
+use std::time::Duration;
+
+use super::lost_discards;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::connect::timeline::Primary;
+use crate::error::Error;
+use crate::preflight::inspect::Inspection;
+use crate::sql::quote::literal;
+
+const WHAT: &str = "renumber the restored quarantine";
+/// Renumbering updates every row of the quarantine twice.
+const RENUMBER_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// Returns a row if the quarantine of slot $1 has positions that new events would not follow. If the slot was recorded
+/// on this cluster, those up to the end of the WAL are its own.
+const HAS_FOREIGN_POSITIONS: &str = "
+select from pg_replication_slots s left join postrider.relay r on r.slot = s.slot_name
+where s.slot_name = $1 and case
+  when r.system_identifier = (select system_identifier::text from pg_control_system())
+  then (select max(commit_lsn) from postrider.quarantine where slot = $1) > pg_current_wal_insert_lsn()
+  else exists (select from postrider.quarantine
+    where slot = $1 and greatest(commit_lsn, command_lsn) >= s.confirmed_flush_lsn - 1) end";
+
+/// Earlier releases granted the relay no privilege on that table. It then does not read the table either.
+const MAY_DELETE_REQUESTS: &str = "
+select from to_regclass('postrider.command') t where has_table_privilege(t, 'select') and has_table_privilege(t, 'delete')";
+
+/// The requests for slot $1 that were made on a cluster whose WAL had grown further. A relay whose buffer is full would
+/// take them for new ones, and apply them to rows that they never meant.
+const FOREIGN_REQUESTS: &str = "
+from postrider.command where verb in ('retry', 'park', 'discard') and argument ->> 'slot' = $1
+  and case when argument ->> 'before' ~ '^[0-9A-F]{1,8}/[0-9A-F]{1,8}$'
+    then (argument ->> 'before')::pg_lsn > pg_current_wal_insert_lsn() end";
+
+/// Renumbers the rows of a restore that an earlier release has recovered. Call it before streaming. If the table is
+/// locked, this is left to the next session, so that the relay can report the lock.
+pub async fn repair_earlier_restore(admin: &Admin, slot: &str) -> Result<(), Error> {
+    match renumber_restored_rows(admin, slot).await {
+        Err(error) if error.is_conflict() => Ok(()),
+        result => result,
+    }
+}
+
+/// Moves the slot's quarantine rows to the start of the WAL, if they were restored from a cluster whose WAL had
+/// grown further. Otherwise new events would overtake them, and no request could change them.
+///
+/// The rows keep their order, whatever their state. The discard requests that name their old positions are
+/// executed first. No relay may be streaming from the slot.
+pub(crate) async fn renumber_restored_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
+    if admin.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
+        lost_discards::execute(admin, slot).await?;
+        if admin
+            .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])
+            .await?
+        {
+            admin.execute(WHAT, Operation::Relay, &format!("delete {FOREIGN_REQUESTS}"), slot).await?;
+        }
+    }
+    if !admin.exists(WHAT, Operation::Relay, HAS_FOREIGN_POSITIONS, &[slot]).await? {
+        return Ok(());
+    }
+    let slot = literal(slot);
+    // The indexes are negative in between, so that no new position collides with an old one.
+    let statements = format!(
+        "select from postrider.relay where slot = {slot} for update;
+         update postrider.quarantine set index = -1 - index where slot = {slot};
+         update postrider.quarantine q set commit_lsn = '0/0'::pg_lsn + n.number, index = -1 - q.index,
+           command_lsn = case when q.command_lsn is not null then '0/0'::pg_lsn end
+         from (select commit_lsn, row_number() over (order by commit_lsn) as number
+           from postrider.quarantine where slot = {slot} group by commit_lsn) n
+         where q.slot = {slot} and q.commit_lsn = n.commit_lsn"
+    );
+    admin
+        .with_timeout(WHAT, Operation::Relay, RENUMBER_TIMEOUT, admin.0.client.batch_execute(&statements))
+        .await
+}
+
+/// Whether the slot's record comes from a dump, which gives its table another OID.
+pub async fn is_restored(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    let statement = "select from postrider.relay r where slot = $1 and to_jsonb(r) #>> '{coverage,home}' <> tableoid::text";
+    admin.exists("look for a restore", Operation::Relay, statement, &[slot]).await
+}
+
+/// Records the timeline for a polling relay. Returns true if the timeline or the cluster has changed since the relay
+/// last polled, or if the database was restored from a dump.
+pub async fn record_polled_timeline(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    let Some(Primary { system_identifier, timeline, .. }) = admin.read_primary().await? else {
+        return is_restored(admin, slot).await;
+    };
+    let statement = format!(
+        "with recorded as (update postrider.relay set timeline = {timeline} where slot = $1 and timeline <> {timeline})
+         select from postrider.relay
+         where slot = $1 and (timeline not in (0, {timeline}) or system_identifier <> '{system_identifier}')"
+    );
+    Ok(admin.exists("record the timeline", Operation::Relay, &statement, &[slot]).await?
+        || is_restored(admin, slot).await?)
+}
+
+/// Whether the slot's record was last used by another server process than this one, on this or another cluster.
+/// Together with a missing slot, that is all that a restore or a copy leaves behind.
+pub async fn has_moved_since(admin: &Admin, inspection: &Inspection) -> Result<bool, Error> {
+    let Some(record) = &inspection.record else { return Ok(false) };
+    if inspection.is_upgraded() {
+        return Ok(false);
+    }
+    if record.system_identifier != inspection.system_identifier
+        || Some(record.timeline) != inspection.timeline
+    {
+        return Ok(true);
+    }
+    let Some(checkpoint) = &record.confirmed_at else { return Ok(false) };
+    let restarted = "select where pg_postmaster_start_time() > $1::timestamptz";
+    admin.exists("read the server's start time", Operation::Relay, restarted, &[checkpoint]).await
+}
