@@ -1,24 +1,54 @@
 //! `doctor --fix`: formats the suggested fixes as a psql script.
 //!
 //! The script must be safe to pipe into psql unread, so a statement is executable only if it changes something
-//! that belongs to Postrider. All other steps are comments.
+//! that belongs to Postrider, or grants a privilege that the relay needs. All other steps are comments.
 
 use super::finding::{Finding, summary};
 use crate::output::table::escape;
 
-/// Prefixes of the statements that change Postrider's own tables or give its role a privilege.
-const OWN_OBJECTS: [&str; 3] = ["alter table postrider.", "create table postrider.", "grant "];
+/// Prefixes of the statements that change Postrider's own tables.
+const OWN_TABLES: [&str; 2] = ["alter table postrider.", "create table postrider."];
 /// Prefixes of the fixes that are SQL statements, as opposed to shell commands and settings.
-const STATEMENTS: [&str; 8] =
-    ["alter ", "create ", "do ", "drop ", "grant ", "rollback ", "select ", "update "];
+const STATEMENTS: [&str; 7] = ["alter ", "create ", "do ", "drop ", "rollback ", "select ", "update "];
+
+/// What one step of a fix affects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Postrider's tables, or a publication that contains no others.
+    OwnObject,
+    /// The privileges of the relay's role. They can extend to the application's tables and to the server's statistics.
+    Grant,
+    /// Anything else that is written in SQL.
+    OtherStatement,
+    /// A shell command, a setting or an instruction.
+    NotSql,
+}
+
+impl Kind {
+    /// The steps are plain text in the released API, so the kind follows from the SQL command.
+    fn of(step: &str, publication: Option<&str>) -> Self {
+        let starts_with_any = |prefixes: &[&str]| prefixes.iter().any(|prefix| step.starts_with(prefix));
+        let alters_publication = |name| step.starts_with(&format!("alter publication {name} "));
+        if starts_with_any(&OWN_TABLES) || publication.is_some_and(alters_publication) {
+            Self::OwnObject
+        } else if step.starts_with("grant ") {
+            Self::Grant
+        } else if starts_with_any(&STATEMENTS) {
+            Self::OtherStatement
+        } else {
+            Self::NotSql
+        }
+    }
+}
 
 /// Builds the script. `publication` is the quoted name of the configured publication, if it contains only
 /// Postrider's tables.
 pub(super) fn script(findings: &[Finding], database: &str, publication: Option<&str>) -> String {
     let mut text = format!(
         "-- Run this with psql as an administrator of the database {}. Nothing has been changed yet.\n\
-         -- Only changes to Postrider's own objects are executed. Review the commented steps and run them \
-         yourself.\n",
+         -- The script changes Postrider's own objects, and grants the privileges that the relay needs. These can \
+         include\n\
+         -- privileges on your tables and built-in roles. Review the commented steps and run them yourself.\n",
         escape(database)
     );
     for finding in findings.iter().filter(|finding| !finding.cure.is_empty()) {
@@ -26,25 +56,16 @@ pub(super) fn script(findings: &[Finding], database: &str, publication: Option<&
         // A step may depend on those before it, so none is executed after the first manual one.
         let mut executable = true;
         for step in &finding.cure {
-            executable &= changes_only_own_objects(step, publication);
-            let line = if executable { format!("{step};\n") } else { comment(step) };
-            text += &line;
+            let kind = Kind::of(step, publication);
+            executable &= matches!(kind, Kind::OwnObject | Kind::Grant);
+            text += &match kind {
+                _ if executable => format!("{step};\n"),
+                Kind::NotSql => format!("-- {}\n", escape(step)),
+                _ => format!("-- decide, then run: {};\n", escape(step)),
+            };
         }
     }
     text + &format!("\n-- {}\n", summary(findings))
-}
-
-fn changes_only_own_objects(step: &str, publication: Option<&str>) -> bool {
-    OWN_OBJECTS.iter().any(|prefix| step.starts_with(prefix))
-        || publication.is_some_and(|name| step.starts_with(&format!("alter publication {name} ")))
-}
-
-fn comment(step: &str) -> String {
-    if STATEMENTS.iter().any(|prefix| step.starts_with(prefix)) {
-        format!("-- decide, then run: {};\n", escape(step))
-    } else {
-        format!("-- {}\n", escape(step))
-    }
 }
 
 #[cfg(test)]
@@ -71,6 +92,13 @@ mod tests {
         ] {
             assert_eq!(executed(&[step], Some("p")), [format!("{step};")]);
         }
+    }
+
+    #[test]
+    fn the_header_announces_the_grants_that_are_executed() {
+        let step = "grant pg_read_all_stats to r";
+        assert_eq!(executed(&[step], None), [format!("{step};")]);
+        assert!(script(&[], "shop", None).contains("privileges on your tables and built-in roles"));
     }
 
     #[test]
