@@ -2,24 +2,26 @@
 //!
 //! While a report is open, that text goes to stderr, and the steps add their facts to one object.
 
+use std::cell::RefCell;
 use std::process::ExitCode;
 
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-static REPORT: Mutex<Option<Value>> = Mutex::new(None);
+tokio::task_local! {
+    /// The report of the command that [`run`] is running.
+    static REPORT: RefCell<Value>;
+}
 
 pub(super) fn is_open() -> bool {
-    REPORT.lock().is_some()
+    REPORT.try_with(|_| ()).is_ok()
 }
 
 /// Sets a key of the open report, if there is one. If the key holds an array, the value is appended.
 pub(crate) fn add(key: &str, value: impl serde::Serialize) {
-    match REPORT.lock().as_mut().map(|report| &mut report[key]) {
-        Some(Value::Array(values)) => values.push(json!(value)),
-        Some(entry) => *entry = json!(value),
-        None => {}
-    }
+    let _ = REPORT.try_with(|report| match &mut report.borrow_mut()[key] {
+        Value::Array(values) => values.push(json!(value)),
+        entry => *entry = json!(value),
+    });
 }
 
 /// Runs a command, and with `json` prints its report even if it fails. `initial` has the command's keys.
@@ -28,11 +30,13 @@ pub(crate) async fn run(
     initial: Value,
     command: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
-    *REPORT.lock() = json.then_some(initial);
-    let result = command.await;
-    add("ok", matches!(result, Ok(code) if code == ExitCode::SUCCESS));
-    add("error", result.as_ref().err().map(|error| format!("{error:#}")));
-    let report = REPORT.lock().take();
-    report.as_ref().map(super::print_json).transpose()?;
+    if !json {
+        return command.await;
+    }
+    let reporting = async { (command.await, REPORT.with(RefCell::take)) };
+    let (result, mut report) = REPORT.scope(RefCell::new(initial), reporting).await;
+    report["ok"] = json!(matches!(result, Ok(code) if code == ExitCode::SUCCESS));
+    report["error"] = json!(result.as_ref().err().map(|error| format!("{error:#}")));
+    super::print_json(&report)?;
     result
 }
