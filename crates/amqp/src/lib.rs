@@ -20,7 +20,7 @@ use futures_util::{AsyncRead, AsyncWrite};
 use lapin::tcp::{AsyncTcpStream, OwnedTLSConfig};
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties};
-use postrider_credentials::Keepalive;
+use postrider_credentials::internal::Keepalive;
 
 pub use copy::copy_properties;
 pub use properties::NOT_UTF8;

@@ -16,12 +16,15 @@ mod verifier;
 
 use std::path::Path;
 
-#[doc(hidden)]
-pub use keepalive::Keepalive;
 pub use password::Password;
 pub use tls::{Roots, Trust, client_config};
+
+/// What only Postrider's own crates need. These items can change in any release.
 #[doc(hidden)]
-pub use unsupported::advice_for;
+pub mod internal {
+    pub use crate::keepalive::Keepalive;
+    pub use crate::unsupported::advice_for;
+}
 
 /// What a file is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

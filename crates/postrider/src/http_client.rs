@@ -55,7 +55,7 @@ pub(crate) async fn send(
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    postrider_credentials::Keepalive::default().apply(&stream).map(|()| stream)
+    postrider_credentials::internal::Keepalive::default().apply(&stream).map(|()| stream)
 }
 
 /// Like [`get`], but over an established stream, which may be encrypted.

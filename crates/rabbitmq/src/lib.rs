@@ -24,18 +24,22 @@ mod tools;
 pub use compat::*;
 pub use endpoint::{Endpoint, UrlError};
 pub use outage::{Outage, OutageKind};
-pub use protocol::handshake::{agreed_frame_max, release_series};
+pub use protocol::handshake::agreed_frame_max;
 pub use publisher::Publisher;
 pub use publisher::event::{Event, State};
 pub use settings::{Backoff, Settings};
 pub use tools::canary::CanaryQueue;
-#[doc(hidden)]
-pub use tools::canary::{missing_canary_permissions, refused_canary_queue};
 pub use tools::certificates::{Certificates, certificates};
 pub use tools::inspect::{ExchangeFound, Inspection, WriteFound, inspect};
-#[doc(hidden)]
-pub use tools::inspect::{first_refused_key, refused_creation};
 pub use tools::parking::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
 pub use tools::topology::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };
+
+/// What only Postrider's own crates need. These items can change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::protocol::handshake::release_series;
+    pub use crate::tools::canary::{missing_canary_permissions, refused_canary_queue};
+    pub use crate::tools::inspect::{first_refused_key, refused_creation};
+}

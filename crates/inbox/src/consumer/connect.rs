@@ -127,7 +127,7 @@ impl Connect for Urls {
                 Err(error) => last_error = error,
             }
         }
-        Err(match postrider_credentials::advice_for(&*last_error) {
+        Err(match postrider_credentials::internal::advice_for(&*last_error) {
             Some(advice) => format!("{}; {advice}", describe(&*last_error)).into(),
             None => last_error,
         })
@@ -194,7 +194,7 @@ fn client_config(settings: &Settings, host: &Host) -> Config {
         Host::Tcp(name, None, port) => config.host(name).port(*port),
         Host::Unix(folder, port) => config.host_path(folder).port(*port),
     };
-    let keepalive = postrider_credentials::Keepalive::from_settings(settings);
+    let keepalive = postrider_credentials::internal::Keepalive::from_settings(settings);
     config.user(&settings.user).dbname(&settings.database).keepalives(keepalive.enabled);
     config.channel_binding(match settings.get("channel_binding") {
         Some("disable") => ChannelBinding::Disable,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
-use postrider_credentials::advice_for;
+use postrider_credentials::internal::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::sync::Mutex;
 use tokio::time::timeout;

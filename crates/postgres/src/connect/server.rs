@@ -4,9 +4,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use postrider_credentials::Password;
+use postrider_credentials::internal::Keepalive;
 pub(crate) use postrider_credentials::libpq::Host;
 use postrider_credentials::libpq::{Settings, SslMode, UrlError};
-use postrider_credentials::{Keepalive, Password};
 use rustls::ClientConfig;
 use tokio_postgres::config::ChannelBinding;
 

@@ -80,7 +80,7 @@ pub(super) async fn serve(
             }
         };
         // Keepalives only free the connection of a vanished client sooner, so a failure does not matter.
-        let _ = postrider_credentials::Keepalive::default().apply(&stream);
+        let _ = postrider_credentials::internal::Keepalive::default().apply(&stream);
         while tasks.try_join_next().is_some() {}
         open.retain(|connection| !connection.task.is_finished());
         if open.len() >= CONNECTIONS_MAX

@@ -90,7 +90,6 @@ pub(crate) async fn major_version(endpoint: &Endpoint, settings: &Settings) -> R
 }
 
 /// Connects and returns the broker's major and minor version, which lapin does not expose.
-#[doc(hidden)]
 pub async fn release_series(endpoint: &Endpoint, settings: &Settings) -> Result<Option<(u32, u32)>, Outage> {
     let version = OpenConnection::probe(endpoint, settings).await?.version.unwrap_or_default();
     let mut numbers = version.split('.').map_while(|number| number.parse().ok());

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
-use postrider_credentials::{Keepalive, advice_for};
+use postrider_credentials::internal::{Keepalive, advice_for};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;

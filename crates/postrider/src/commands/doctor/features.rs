@@ -4,7 +4,8 @@ use postrider_postgres::internal::Feature;
 use postrider_postgres::internal::doctor::{check_feature, rehearse_feature};
 use postrider_postgres::internal::prune::check_partitions;
 use postrider_postgres::{Admin, Error, RelayTarget};
-use postrider_rabbitmq::{Endpoint, Settings, missing_canary_permissions, refused_canary_queue};
+use postrider_rabbitmq::internal::{missing_canary_permissions, refused_canary_queue};
+use postrider_rabbitmq::{Endpoint, Settings};
 
 use super::finding::{Finding, Level};
 use super::list::Code;

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use postrider_rabbitmq::internal::{refused_creation, release_series};
 use postrider_rabbitmq::{
     Endpoint, Event, ExchangeFound, Inspection, Outage, OutageKind, Publisher, Settings, State, WriteFound,
-    agreed_frame_max, inspect, refused_creation, release_series,
+    agreed_frame_max, inspect,
 };
 use postrider_relay::Unrouted;
 use tokio::time::timeout;

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, RelayTarget};
-use postrider_rabbitmq::{Endpoint, Settings, WriteFound, first_refused_key};
+use postrider_rabbitmq::internal::first_refused_key;
+use postrider_rabbitmq::{Endpoint, Settings, WriteFound};
 
 use super::definitions::quoted;
 use super::finding::{Finding, Level};

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use postrider_rabbitmq::{Endpoint, Settings, release_series};
+use postrider_rabbitmq::internal::release_series;
+use postrider_rabbitmq::{Endpoint, Settings};
 use serde::Deserialize;
 use tokio::time::timeout;
 
