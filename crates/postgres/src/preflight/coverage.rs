@@ -10,8 +10,10 @@ pub(crate) mod poller;
 
 use postrider_relay::{FollowedTable, RelationName};
 use serde::Deserialize;
+use tokio_postgres::types::Type;
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::source_kind::Source;
@@ -202,12 +204,14 @@ async fn coverage_json(admin: &Admin, target: &RelayTarget, mode: Mode) -> Resul
         Mode::Record => "record",
         Mode::Stream => "stream",
     };
-    let statement = format!("select postrider.check_coverage($1, {}, $2, $3)::text", table_array(target));
-    let parameters = [target.slot(), mode, target.publication()];
+    let statement = "select postrider.check_coverage($1, $2, $3, $4)::text as coverage";
+    let (slot, publication) = (target.slot(), target.publication());
+    let tables: Vec<String> = target.tables().iter().map(TableName::to_string).collect();
+    let parameters: [Parameter<'_>; 4] =
+        [(&slot, Type::TEXT), (&tables, Type::TEXT_ARRAY), (&mode, Type::TEXT), (&publication, Type::TEXT)];
+    let check = || admin.query_within(what, Operation::Relay, QUERY_TIMEOUT, statement, &parameters);
     // A relay and a command can record the same change concurrently. The later one fails and must compare again.
-    let rows =
-        admin.retry_on_rollback(|| admin.query(what, Operation::Relay, &statement, &parameters)).await?;
-    Ok(rows.first().and_then(|row| row.get(0)))
+    Ok(admin.retry_on_rollback(check).await?.first().and_then(|row| row.get("coverage")))
 }
 
 fn parse(json: &str) -> Result<Coverage, Error> {

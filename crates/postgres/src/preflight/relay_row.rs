@@ -116,16 +116,6 @@ pub(crate) fn checkpoint(admin: &Admin, delivered: Option<Lsn>) -> String {
     )
 }
 
-/// Records the number of transactions that slot $1 has decoded, unless a quarantine job has locked the row.
-pub(crate) fn counted() -> String {
-    format!(
-        "update postrider.relay r set decoded_txns = t.total_txns, stats_epoch = (select stats_reset from pg_stat_archiver)
-         from pg_stat_replication_slots t
-         where t.slot_name = r.slot and {COMMITS_LOCALLY}
-           and r.slot in (select slot from postrider.relay where slot = $1::text for update skip locked)"
-    )
-}
-
 /// Returns a statement that records `to` as the position of slot $1. Run it before the slot is advanced, or a check
 /// would conclude that another client has moved the slot. `to` must not be beyond the end of the WAL. If the slot is in
 /// use, the statement changes nothing and returns the pid of its holder.
@@ -156,7 +146,9 @@ pub(crate) fn is_in_place(admin: &Admin) -> String {
     )
 }
 
-/// Whether to run [`counted`]: the count has doubled, or the statistics were reset.
+pub(super) const RECORD_COUNT: &str = include_str!("relay_row/record_count.sql");
+
+/// Whether to run [`RECORD_COUNT`]: the count has doubled, or the statistics were reset.
 pub(crate) fn should_record_count(inspection: &Inspection) -> bool {
     let (Some(slot), Some(record)) = (&inspection.slot, &inspection.record) else { return false };
     let known = if record.stats_epoch == inspection.stats_epoch { record.decoded_txns } else { 0 };

@@ -14,26 +14,13 @@ const WHAT: &str = "renumber the restored quarantine";
 /// Renumbering updates every row of the quarantine twice.
 const RENUMBER_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Returns a row if the quarantine of slot $1 has positions that new events would not follow. If the slot was recorded
-/// on this cluster, those up to the end of the WAL are its own.
-const HAS_FOREIGN_POSITIONS: &str = "
-select from pg_replication_slots s left join postrider.relay r on r.slot = s.slot_name
-where s.slot_name = $1 and case
-  when r.system_identifier = (select system_identifier::text from pg_control_system())
-  then (select max(commit_lsn) from postrider.quarantine where slot = $1) > pg_current_wal_insert_lsn()
-  else exists (select from postrider.quarantine
-    where slot = $1 and greatest(commit_lsn, command_lsn) >= s.confirmed_flush_lsn - 1) end";
+const HAS_FOREIGN_POSITIONS: &str = include_str!("restore/has_foreign_positions.sql");
+const HAS_FOREIGN_REQUESTS: &str = include_str!("restore/has_foreign_requests.sql");
+const DELETE_FOREIGN_REQUESTS: &str = include_str!("restore/delete_foreign_requests.sql");
 
-/// Earlier releases granted the relay no privilege on that table. It then does not read the table either.
+/// Earlier releases granted the relay no privilege on `postrider.command`. It then does not read the table either.
 const MAY_DELETE_REQUESTS: &str = "
 select from to_regclass('postrider.command') t where has_table_privilege(t, 'select') and has_table_privilege(t, 'delete')";
-
-/// The requests for slot $1 that were made on a cluster whose WAL had grown further. A relay whose buffer is full would
-/// take them for new ones, and apply them to rows that they never meant.
-const FOREIGN_REQUESTS: &str = "
-from postrider.command where verb in ('retry', 'park', 'discard') and argument ->> 'slot' = $1
-  and case when argument ->> 'before' ~ '^[0-9A-F]{1,8}/[0-9A-F]{1,8}$'
-    then (argument ->> 'before')::pg_lsn > pg_current_wal_insert_lsn() end";
 
 /// Renumbers the rows of a restore that an earlier release has recovered. Call it before streaming. If the table is
 /// locked, this is left to the next session, so that the relay can report the lock.
@@ -52,11 +39,8 @@ pub async fn repair_earlier_restore(admin: &Admin, slot: &str) -> Result<(), Err
 pub(crate) async fn renumber_restored_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
     if admin.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
         lost_discards::execute(admin, slot).await?;
-        if admin
-            .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])
-            .await?
-        {
-            admin.execute(WHAT, Operation::Relay, &format!("delete {FOREIGN_REQUESTS}"), slot).await?;
+        if admin.exists(WHAT, Operation::Relay, HAS_FOREIGN_REQUESTS, &[slot]).await? {
+            admin.execute(WHAT, Operation::Relay, DELETE_FOREIGN_REQUESTS, slot).await?;
         }
     }
     if !admin.exists(WHAT, Operation::Relay, HAS_FOREIGN_POSITIONS, &[slot]).await? {
@@ -80,8 +64,9 @@ pub(crate) async fn renumber_restored_rows(admin: &Admin, slot: &str) -> Result<
 
 /// Whether the slot's record comes from a dump, which gives its table another OID.
 pub async fn is_restored(admin: &Admin, slot: &str) -> Result<bool, Error> {
-    let statement = "select from postrider.relay r where slot = $1 and to_jsonb(r) #>> '{coverage,home}' <> tableoid::text";
-    admin.exists("look for a restore", Operation::Relay, statement, &[slot]).await
+    admin
+        .exists("look for a restore", Operation::Relay, include_str!("restore/is_restored.sql"), &[slot])
+        .await
 }
 
 /// Records the timeline for a polling relay. Returns true if the timeline or the cluster has changed since the relay
@@ -90,12 +75,9 @@ pub async fn record_polled_timeline(admin: &Admin, slot: &str) -> Result<bool, E
     let Some(Primary { system_identifier, timeline, .. }) = admin.read_primary().await? else {
         return is_restored(admin, slot).await;
     };
-    let statement = format!(
-        "with recorded as (update postrider.relay set timeline = {timeline} where slot = $1 and timeline <> {timeline})
-         select from postrider.relay
-         where slot = $1 and (timeline not in (0, {timeline}) or system_identifier <> '{system_identifier}')"
-    );
-    Ok(admin.exists("record the timeline", Operation::Relay, &statement, &[slot]).await?
+    let statement = include_str!("restore/record_timeline.sql");
+    let parameters = [slot, &timeline.to_string(), &system_identifier.to_string()];
+    Ok(admin.exists("record the timeline", Operation::Relay, statement, &parameters).await?
         || is_restored(admin, slot).await?)
 }
 

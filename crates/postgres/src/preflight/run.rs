@@ -50,9 +50,9 @@ async fn inspect_poller(
         return Ok(());
     };
     let what = "inspect the polling source";
-    let statement = "select postrider.polling_status($1)::text";
+    let statement = "select postrider.polling_status($1)::text as status";
     let rows = admin.query(what, Operation::Poll, statement, &[target.slot()]).await?;
-    let json = rows.first().and_then(|row| row.get(0));
+    let json = rows.first().and_then(|row| row.get("status"));
     let json = json
         .ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller; run postrider init"))?;
     let mut poller: Box<PollerFacts> =
@@ -154,7 +154,7 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
         }
         if relay_row::should_record_count(&inspection) {
             let what = "record the transactions decoded";
-            admin.execute(what, Operation::Relay, &relay_row::counted(), target.slot()).await?;
+            admin.execute(what, Operation::Relay, relay_row::RECORD_COUNT, target.slot()).await?;
         }
         record_checkpoint(admin, target, &inspection, false).await?;
     }

@@ -88,9 +88,9 @@ pub(crate) async fn source_for(admin: &Admin, operation: Operation, slot: &str) 
     if !has_polling_schema(admin).await? || !has_own_table(admin, "relay").await? {
         return Ok(Source::Wal);
     }
-    let statement = "select from postrider.relay where slot = $1 and source = 'polling'";
-    let rows = admin.query("read the relay's source", operation, statement, &[slot]).await?;
-    Ok(if rows.is_empty() { Source::Wal } else { Source::Polling })
+    let statement = include_str!("source_kind/polls.sql");
+    let polls = admin.exists("read the relay's source", operation, statement, &[slot]).await?;
+    Ok(if polls { Source::Polling } else { Source::Wal })
 }
 
 /// Whether the database has polling triggers for `slot`. A schema-only dump has them without recording a source.

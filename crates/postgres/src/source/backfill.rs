@@ -22,6 +22,7 @@ pub(crate) mod selection;
 use std::time::Duration;
 
 use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
@@ -277,8 +278,11 @@ async fn run_copy(admin: &Admin, statement: &str) -> Result<u64, Error> {
 }
 
 /// Executes `sql` with the long copy timeout, because it may modify every row of the backfill.
-async fn update_copies(admin: &Admin, what: &str, sql: &str) -> Result<(), Error> {
-    admin.with_timeout(what, Operation::Backfill, COPY_TIMEOUT, admin.0.client.batch_execute(sql)).await
+async fn update_copies(admin: &Admin, what: &str, sql: &str, parameters: &[&str]) -> Result<(), Error> {
+    admin
+        .query_within(what, Operation::Backfill, COPY_TIMEOUT, sql, &text_parameters(parameters))
+        .await
+        .map(drop)
 }
 
 /// The statement that copies the rows.
@@ -309,14 +313,15 @@ pub async fn has_started_backfill(admin: &Admin, target: &RelayTarget) -> Result
     if !admin.exists("check for a backfill", Operation::Backfill, used, &[]).await? {
         return Ok(false);
     }
-    let statement = "select from postrider.existing where slot = $1 limit 1";
+    let statement = include_str!("backfill/has_copies.sql");
     admin.exists("check for a backfill", Operation::Backfill, statement, &[target.slot()]).await
 }
 
 /// Deletes the copied rows of an earlier slot of the same name.
 pub(crate) async fn delete_backfill(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let delete = format!("delete from postrider.existing where slot = {}", literal(target.slot()));
-    update_copies(admin, "delete the backfill of an earlier slot", &delete).await
+    let (what, delete) =
+        ("delete the backfill of an earlier slot", include_str!("backfill/delete_copies.sql"));
+    update_copies(admin, what, delete, &[target.slot()]).await
 }
 
 /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the
@@ -335,6 +340,7 @@ pub async fn finish_backfill(admin: &Admin, target: &RelayTarget) -> Result<Opti
          delete from postrider.existing where slot = {slot};
          commit"
     );
-    update_copies(admin, "finish the backfill", &statements).await?;
+    let finish = admin.0.client.batch_execute(&statements);
+    admin.with_timeout("finish the backfill", Operation::Backfill, COPY_TIMEOUT, finish).await?;
     Ok(Some(sent))
 }

@@ -24,9 +24,7 @@ pub(crate) async fn capture_rows(
     selection: &Selection,
 ) -> Result<u64, Error> {
     let slot = literal(target.slot());
-    // This keeps the relay from reading further until the copies are in place.
-    let lock = format!("select from postrider.poller where slot = {slot} for update");
-    admin.batch(COPY_ROWS, Operation::Backfill, &lock).await?;
+    admin.query(COPY_ROWS, Operation::Backfill, include_str!("lock_poller.sql"), &[target.slot()]).await?;
     let start = preflight::end_of(admin, Source::Polling, target.slot()).await?.0;
 
     let copies: Vec<String> = selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
@@ -38,7 +36,8 @@ pub(crate) async fn capture_rows(
         copies.join(" union all ")
     );
     let rows = run_copy(admin, &copy).await?;
-    update_copies(admin, COPY_ROWS, &format!("select postrider.place_copies({slot}, {start})")).await?;
+    let place = "select postrider.place_copies($1, $2::bigint)";
+    update_copies(admin, COPY_ROWS, place, &[target.slot(), &start.to_string()]).await?;
     Ok(rows)
 }
 

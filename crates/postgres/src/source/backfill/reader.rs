@@ -12,6 +12,7 @@ use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::types::Type;
 
 use super::frames;
 use crate::connect::admin::Admin;
@@ -19,7 +20,6 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::Error;
 use crate::preflight;
-use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.
@@ -137,9 +137,9 @@ impl Progress {
     }
 
     async fn write(&self) -> Result<(), Error> {
-        let (sent, slot) = (self.sent(), literal(&self.slot));
-        let statement = format!("update postrider.relay set existing_sent = {sent} where slot = {slot}");
-        self.admin.batch("store the backfill progress", Operation::Relay, &statement).await
+        let (what, statement) = ("store the backfill progress", include_str!("store_progress.sql"));
+        let sent = self.sent().to_string();
+        self.admin.execute_with(what, Operation::Relay, statement, &[&self.slot, &sent]).await.map(drop)
     }
 
     /// Stores progress periodically until the task is aborted.
@@ -183,24 +183,20 @@ impl Reader {
         let (from, to) = ((page - 1) * PAGE_ROWS, page * PAGE_ROWS);
         self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await?;
         self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await?;
-        let descriptions = if page == *self.pages.start() { "or number <= 0" } else { "" };
-        let statement = format!(
-            "select outbox, types, cells from postrider.existing
-             where slot = {} and (number > {from} and number <= {to} {descriptions}) order by number",
-            literal(&self.slot)
-        );
-        let none: [Parameter<'_>; 0] = [];
+        let (from, to, is_first) = (from.cast_signed(), to.cast_signed(), page == *self.pages.start());
+        let parameters: [Parameter<'_>; 4] =
+            [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8), (&is_first, Type::BOOL)];
         let failed = |e: tokio_postgres::Error| {
             sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
         };
-        let rows = self.admin.0.client.raw.query_typed_raw(&statement, none).await.map_err(failed)?;
-        let mut rows = std::pin::pin!(rows);
+        let rows = self.admin.0.client.raw.query_typed_raw(include_str!("page.sql"), parameters);
+        let mut rows = std::pin::pin!(rows.await.map_err(failed)?);
         // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
         while let Some(row) = rows.try_next().await.map_err(failed)? {
-            let (outbox, types): (u32, Option<Vec<u32>>) = (row.get(0), row.get(1));
+            let (outbox, types): (u32, Option<Vec<u32>>) = (row.get("outbox"), row.get("types"));
             let frame = match types {
-                Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>(2), &types),
-                None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>(2)),
+                Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>("cells"), &types),
+                None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>("cells")),
             };
             self.send(frame).await?;
         }

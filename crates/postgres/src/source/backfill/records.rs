@@ -15,7 +15,6 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::preflight::source_kind::POLLS;
 use crate::sql::quote::literal;
 use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::target::RelayTarget;
@@ -31,7 +30,7 @@ impl Records {
     /// Returns `None` if the relay has no quarantine row, which saves a look-up for each outbox row.
     pub(crate) async fn of(admin: &Admin, target: &RelayTarget) -> Result<Option<Self>, Error> {
         let (schema, slot) = (SchemaLevel::read(admin).await?, target.slot());
-        let any = "select from postrider.quarantine where slot = $1 limit 1";
+        let any = include_str!("has_records.sql");
         let has_rows = preflight::has_own_table(admin, "quarantine").await?
             && admin.exists("read the quarantine", Operation::Relay, any, &[slot]).await?;
         let has_several_tables = target.tables().len() > 1;
@@ -91,23 +90,10 @@ impl Records {
 
 /// Counts the rows of the slot's last backfill that are in the quarantine table, for each state.
 pub async fn stored_backfill_rows(admin: &Admin, slot: &str) -> Result<BTreeMap<String, u64>, Error> {
-    // With the WAL source, all rows of a backfill share one position. With polling, each row has its own. Older schemas
-    // do not store these positions, so they are assumed to be consecutive.
-    let recorded = SchemaLevel::read(admin).await?.or_null(SchemaLevel::TIMERS, "r.existing_positions");
-    let statement = format!(
-        "select q.state, count(*) from postrider.relay r, int8(r.existing_lsn - '0/0') lsn,
-           lateral (select case
-             when {POLLS} then coalesce({recorded}, multirange(int8range(lsn - r.existing_rows, lsn)))
-             else multirange(int8range(lsn, lsn + 1)) end) p (positions),
-           lateral (select state from postrider.quarantine
-             where slot = $1 and commit_lsn between '0/0'::pg_lsn + lower(p.positions) and r.existing_lsn
-               and p.positions @> int8(commit_lsn - '0/0') offset 0) q
-         where r.slot = $1 group by 1"
-    );
-    let (what, slot) = ("count the stored rows", [slot]);
+    let (what, statement, slot) = ("count the stored rows", include_str!("stored_rows.sql"), [slot]);
     let rows =
-        admin.query_within(what, Operation::Relay, COPY_TIMEOUT, &statement, &text_parameters(&slot)).await?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
+        admin.query_within(what, Operation::Relay, COPY_TIMEOUT, statement, &text_parameters(&slot)).await?;
+    Ok(rows.iter().map(|row| (row.get("state"), row.get::<_, i64>("rows").cast_unsigned())).collect())
 }
 
 fn unix_s(time: &str) -> String {

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::poller::check_sequence;
@@ -93,13 +94,13 @@ impl Lease {
         as_holder("doctor/0")
             .try_call::<IgnoredAny>("take the lease", "acquire_lease", "'1 min', true")
             .await?;
-        let lock = "select holder, confirmed, seen from postrider.poller where slot = $1 and holder is not null for update";
-        // There is no row if a relay has released the lease in the meantime.
+        let lock = include_str!("lock_lease.sql");
         let Some(row) = admin.query("take the lease", Operation::Poll, lock, &[target.slot()]).await?.pop()
         else {
             return Ok(());
         };
-        let (lease, confirmed, seen): (Self, i64, i64) = (as_holder(row.get(0)), row.get(1), row.get(2));
+        let lease = as_holder(row.get("holder"));
+        let (confirmed, seen): (i64, i64) = (row.get("confirmed"), row.get("seen"));
         let read = format!(
             "select from postrider.read_captured({}, {confirmed} - 1, {seen}, 1, 1)",
             lease.arguments
@@ -177,8 +178,9 @@ impl Lease {
 /// Fails if any captured row has a number that the relay has passed. [`Admin::check_polling`] looks only at recent
 /// numbers, so call this once per session.
 pub async fn check_captured_numbers(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let sql = format!("select postrider.sequence_problem({}, true)", literal(target.slot()));
-    let query = admin.0.client.query_typed_one(&sql, &[]);
-    let row = admin.with_timeout("check the sequence", Operation::Poll, SCAN_TIMEOUT, query).await?;
-    Ok(check_sequence(row.get(0))?)
+    let (sql, slot) = ("select postrider.sequence_problem($1, true) as problem", [target.slot()]);
+    let rows = admin
+        .query_within("check the sequence", Operation::Poll, SCAN_TIMEOUT, sql, &text_parameters(&slot))
+        .await?;
+    Ok(check_sequence(rows[0].get("problem"))?)
 }

@@ -67,7 +67,7 @@ impl Reader {
                 Ok(rows) => rows,
                 Err(error) => return Err(blame_own_tables(admin, error).await),
             };
-            last = rows.last().map_or(safe, |row| row.get(0));
+            last = rows.last().map_or(safe, |row| row.get("seq"));
             permit.send(self.encode(&rows)?);
         }
         // The rounds have ended, and their result says why.
@@ -78,17 +78,17 @@ impl Reader {
         let mut page = Vec::with_capacity(3 * rows.len() + 1);
         let (mut columns, mut buffer) = ("", Vec::new());
         for row in rows {
-            let commit_lsn = Lsn(row.get::<_, i64>(0).cast_unsigned());
-            let table = row.get::<_, i32>(1).cast_unsigned();
-            let committed = row.get::<_, SystemTime>(2).duration_since(UNIX_EPOCH).unwrap_or_default();
-            columns = row.get::<_, Option<&str>>(3).unwrap_or(columns);
+            let commit_lsn = Lsn(row.get::<_, i64>("seq").cast_unsigned());
+            let table = row.get::<_, i32>("outbox").cast_unsigned();
+            let committed = row.get::<_, SystemTime>("at").duration_since(UNIX_EPOCH).unwrap_or_default();
+            columns = row.get::<_, Option<&str>>("columns").unwrap_or(columns);
 
             let committed_us = committed.as_micros().try_into().unwrap_or(i64::MAX);
             page.push(Frame::Begin { commit_lsn, committed_us });
             if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
                 page.push(self.describe(table, columns)?);
             }
-            let mut cells = record::fields(row.get(4), &mut buffer);
+            let mut cells = record::fields(row.get("cells"), &mut buffer);
             let (omitted, mut indexes) = (&self.layouts[&table].omitted, 0..);
             cells.retain(|_| indexes.next().is_some_and(|index| !omitted.contains(&index)));
             page.push(frames::insert(table, &cells));

@@ -1,5 +1,6 @@
 -- The same as store.sql, on the schemas of releases 0.2 and 0.3. The row is locked before the slot is read, because the
 -- process may lose the slot during the wait.
+-- Schema: 7 to 8
 with locked as materialized (
     select slot,
         greatest($2::pg_lsn, coalesce(watermark, case when acknowledged_lsn = delivered_lsn + 1 then acknowledged_lsn end)) as lsn
