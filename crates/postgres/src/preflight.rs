@@ -2,9 +2,7 @@
 
 pub(crate) mod checks;
 pub(crate) mod cloud;
-mod columns;
 pub(crate) mod coverage;
-mod gaps;
 pub(crate) mod inspect;
 pub(crate) mod lost_discards;
 pub(crate) mod own_tables;
@@ -12,8 +10,6 @@ pub(crate) mod relay_row;
 pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod schema_level;
-pub(crate) mod slot_identity;
-pub(crate) mod source_facts;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
 pub(crate) mod untrusted_code;

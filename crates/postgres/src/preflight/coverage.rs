@@ -3,12 +3,15 @@
 //! Any period in which coverage cannot be proven is a recorded [`Gap`]. The rule itself is in
 //! `sql/coverage.sql`, and this module calls it. The relay checks coverage before every acknowledgement, so a
 //! gap is stored before the slot moves past it.
+//!
+//! With polling, the triggers take the place of the publication, and [`PollerFacts`] completes the result.
 
-pub(crate) mod cache;
 pub(crate) mod gap;
-pub(crate) mod poller;
 
-use postrider_relay::{FollowedTable, RelationName};
+use std::collections::BTreeMap;
+use std::sync::PoisonError;
+
+use postrider_relay::{FollowedTable, Lsn, RelationName};
 use serde::Deserialize;
 use tokio_postgres::types::Type;
 
@@ -16,11 +19,11 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::coverage::gap::Gap;
 use crate::preflight::source_kind::Source;
+use crate::sql::position::lsn_or_zero;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::{RelayTarget, TableName};
-use gap::Gap;
-use poller::PollerFacts;
 
 /// The result of comparing the catalog with the record in `postrider.relay`.
 #[derive(Clone, Debug, Deserialize)]
@@ -39,7 +42,7 @@ pub struct Coverage {
     pub(crate) other_exclusions: Option<Vec<String>>,
     #[serde(default)]
     pub(crate) source: Source,
-    /// Filled in by [`Admin::inspect`] if the source is polling.
+    /// Filled in by `preflight::inspect` if the source is polling.
     #[serde(skip)]
     pub(crate) poller: Option<Box<PollerFacts>>,
 }
@@ -230,4 +233,142 @@ pub(crate) fn table_array(target: &RelayTarget) -> String {
 pub(crate) fn full_xid(xid: &str) -> String {
     let next = "(select pg_snapshot_xmax(pg_current_snapshot())::text::bigint)";
     format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
+}
+
+/// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. Both names
+/// are SQL literals. It is null if an outbox table is itself a partition, because its ancestors are not included.
+///
+/// A partition is published through its root and has no children unless it is partitioned, so most partitions cost one
+/// look-up. Only polling depends on triggers.
+pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &str) -> String {
+    let schemas = if server_version >= 15 {
+        "array(select n.oid from pg_publication_namespace n where n.pnpubid = p.oid)"
+    } else {
+        "null"
+    };
+    let exclusions = if server_version >= 19 {
+        "case when p.puballtables then array[pg_stat_get_tuples_inserted('pg_publication_rel'::regclass),
+           pg_stat_get_tuples_deleted('pg_publication_rel'::regclass)] end"
+    } else {
+        "null"
+    };
+    format!(
+        "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(),
+              hashtextextended((j.record - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays', 'written_at'])::text, 0), p.oid, p.xmin,
+              {schemas}, {exclusions}, t.versions) end
+          from postrider.relay r left join pg_publication p on p.pubname = {publication},
+            lateral (select to_jsonb(r) offset 0) j (record), lateral (
+            select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
+              string_agg(concat_ws(':', e.key, c.xmin,
+                case when not c.relispartition then (select n.xmin from pg_namespace n where n.oid = c.relnamespace) end,
+                case when not c.relispartition then
+                  (select m.xmin from pg_publication_rel m where m.prrelid = c.oid and m.prpubid = p.oid) end,
+                case when j.record ->> 'source' = 'polling' then array(select g.xmin from pg_trigger g where g.tgrelid = c.oid) end,
+                case when not c.relispartition or c.relkind = 'p' then
+                  array(select i.xmin from pg_inherits i where i.inhparent = c.oid) end), ' ') as versions
+            from jsonb_each(j.record #> '{{coverage,relations}}') e,
+              lateral (select oid, xmin, relnamespace, relispartition, relkind from pg_class where oid = e.key::oid limit 1) c) t
+          where r.slot = {slot})"
+    )
+}
+
+/// Checks coverage without storing anything. `version` is the value of [`version_expression`], read before
+/// this call. Only a result without findings is reused.
+///
+/// A busy relay checks many times per second, and a standby relay opens a new connection for every check. The
+/// full check is several times as expensive as reading the versions of its inputs.
+pub(crate) async fn cached_coverage(
+    admin: &Admin,
+    target: &RelayTarget,
+    version: Option<&str>,
+) -> Result<Option<Coverage>, Error> {
+    let cache = || admin.0.server.last_coverage.lock().unwrap_or_else(PoisonError::into_inner);
+    let key = version.map(|version| format!("{} {:?} {version}", target.slot(), target.tables()));
+    if let Some((cached_key, json)) = &*cache()
+        && key.as_ref() == Some(cached_key)
+    {
+        return parse(json).map(Some);
+    }
+    let Some(json) = coverage_json(admin, target, Mode::Read).await? else { return Ok(None) };
+    let coverage = parse(&json)?;
+    if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() {
+        *cache() = key.map(|key| (key, json));
+    }
+    Ok(Some(coverage))
+}
+
+/// The position, backlog and triggers of a polling relay, as `postrider.polling_status` reports them.
+#[derive(Clone, Debug, Deserialize)]
+pub struct PollerFacts {
+    /// Every lower position is delivered or quarantined.
+    #[serde(deserialize_with = "lsn_or_zero")]
+    pub confirmed: Lsn,
+    /// The position after the last committed event.
+    #[serde(deserialize_with = "lsn_or_zero")]
+    pub end: Lsn,
+    /// Whether a relay has the lease.
+    pub leased: bool,
+    /// Committed events that are not acknowledged. Above 10,000 this is an estimate.
+    pub pending_events: u64,
+    /// The age of the oldest of them, or 0.
+    pub oldest_pending_seconds: f64,
+    /// The version of the relay that last took the lease, from release 0.3 on.
+    pub(crate) relay_version: Option<String>,
+    sequence_problem: Option<String>,
+    /// Whether `postrider.command` has a working trigger.
+    captures_requests: bool,
+    /// The name that each table had when its trigger was created. The first has the number 1.
+    tables: Vec<String>,
+    /// The current name of each table that still has its trigger, by number.
+    current_names: BTreeMap<u32, String>,
+    /// Whether the database has a replication slot with the relay's name.
+    #[serde(skip)]
+    pub(crate) has_slot: bool,
+}
+
+impl PollerFacts {
+    /// The tables by the number that their captured rows carry. A captured row is an event even if its table has
+    /// since been renamed, dropped or removed from the configuration.
+    pub fn followed_tables(&self, target: &RelayTarget) -> Vec<FollowedTable> {
+        let follow = |(number, original): (u32, &String)| {
+            let current = self.current_names.get(&number).and_then(|name| name.parse().ok());
+            let name =
+                current.filter(|name| target.tables().contains(name)).or_else(|| original.parse().ok());
+            let TableName { schema, table } = name.unwrap_or_else(|| target.tables()[0].clone());
+            FollowedTable { oid: number, name: RelationName::new(&schema, &table), until: None }
+        };
+        (1..).zip(&self.tables).map(follow).collect()
+    }
+
+    pub(crate) fn check_sequence(&self) -> Result<(), FatalProblem> {
+        check_sequence(self.sequence_problem.as_deref())
+    }
+
+    pub(crate) fn check_captures_requests(&self) -> Result<(), FatalProblem> {
+        if self.captures_requests {
+            return Ok(());
+        }
+        let what = "the polling trigger on postrider.command is missing or disabled";
+        let why = "the relay would not receive requests, so none can be submitted";
+        Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix("postrider init"))
+    }
+
+    /// Fails if an interrupted switch has left a slot behind. That does not prevent the relay from running.
+    pub(crate) fn check_no_slot(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
+        if !self.has_slot {
+            return Ok(());
+        }
+        let what = format!("the replication slot {} exists, but the relay polls", target.slot());
+        let why = "unless a switch is in progress, the slot retains WAL until you drop it";
+        Err(FatalProblem::new(Reason::SlotKind, what, why).fix("postrider slot drop --yes"))
+    }
+}
+
+/// Converts the result of `postrider.sequence_problem`.
+pub(crate) fn check_sequence(problem: Option<&str>) -> Result<(), FatalProblem> {
+    let Some(problem) = problem else { return Ok(()) };
+    let what = format!("the sequence postrider.captured_seq_seq {problem}");
+    let why = "new events can get numbers that the relay has already passed; the fix restores the sequence and gives \
+        those events new numbers";
+    Err(FatalProblem::new(Reason::SlotReplaced, what, why).fix("postrider init"))
 }

@@ -10,9 +10,10 @@ use postrider_relay::Lsn;
 use serde::{Deserialize, Deserializer};
 
 use crate::connect::admin::{Admin, HAS_ACKNOWLEDGEMENTS};
+use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
-use crate::preflight::coverage::poller::PollerFacts;
-use crate::preflight::coverage::{Coverage, cache};
+use crate::preflight::coverage::{self, Coverage, PollerFacts};
+use crate::preflight::source_kind::Source;
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::sql::checkpoint::Checkpoint;
 use crate::sql::position::{lsn, lsn_or_zero};
@@ -88,6 +89,52 @@ impl Inspection {
     /// The pid of the process that is using the slot.
     pub(crate) fn slot_holder(&self) -> Option<i32> {
         self.slot.as_ref()?.active_pid
+    }
+
+    /// The source that the database records. It is the WAL if nothing is recorded.
+    #[doc(hidden)]
+    pub fn source(&self) -> SourceFacts<'_> {
+        self.poller().map_or(SourceFacts::Wal(self.slot.as_ref()), SourceFacts::Polling)
+    }
+
+    /// Fails unless `expected` is the recorded source.
+    pub(crate) fn require_source(&self, slot: &str, expected: Source) -> Result<(), Error> {
+        let found = self.source().kind();
+        if found == expected { Ok(()) } else { Err(found.unexpected(slot)) }
+    }
+}
+
+/// The recorded [`Source`] with its state.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum SourceFacts<'a> {
+    /// The slot, if it exists.
+    Wal(Option<&'a SlotFacts>),
+    Polling(&'a PollerFacts),
+}
+
+impl SourceFacts<'_> {
+    pub fn kind(self) -> Source {
+        match self {
+            Self::Wal(_) => Source::Wal,
+            Self::Polling(_) => Source::Polling,
+        }
+    }
+
+    /// The acknowledged position.
+    pub(crate) fn confirmed(self) -> Option<Lsn> {
+        match self {
+            Self::Wal(slot) => slot?.confirmed_flush_lsn,
+            Self::Polling(poller) => Some(poller.confirmed),
+        }
+    }
+
+    /// Whether some process has the slot or the lease.
+    pub(crate) fn is_active(self) -> bool {
+        match self {
+            Self::Wal(slot) => slot.is_some_and(|slot| slot.active_pid.is_some()),
+            Self::Polling(poller) => poller.leased,
+        }
     }
 }
 
@@ -374,7 +421,7 @@ fn record_fields(version: u32, recorded: bool, stored_lsn: &str, slot: &str, pub
     from postrider.relay r where r.slot = {slot}), 'schema', true,
   'has_coverage', to_regproc('postrider.delivered_below') is not null,
   'coverage_version', {}",
-            cache::version_expression(version, slot, publication)
+            coverage::version_expression(version, slot, publication)
         )
     } else {
         "null, 'schema', false".to_owned()

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::lost_discards;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
+use crate::preflight::lost_discards;
 use crate::sql::quote::literal;
 
 const WHAT: &str = "renumber the restored quarantine";

@@ -9,6 +9,7 @@ use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::own_tables::check_own_tables;
 use crate::sql::quote::literal;
+use crate::sql::schema::RELATION;
 use crate::sql::target::RelayTarget;
 
 /// Where a relay gets its events. It is recorded in `postrider.relay`, and only `init` changes it.
@@ -23,7 +24,7 @@ pub enum Source {
 }
 
 /// The explanation that [`FatalProblem::is_other_source`] recognizes.
-const OTHER_SOURCE: &str =
+pub(crate) const OTHER_SOURCE: &str =
     "this operation needs the other source; postrider init --source switches between them";
 
 /// An SQL condition on the row `r` of `postrider.relay`. Earlier schemas do not have the column.
@@ -67,13 +68,6 @@ impl Source {
     }
 }
 
-impl FatalProblem {
-    /// Whether the only problem is that the database records the other [`Source`].
-    pub fn is_other_source(&self) -> bool {
-        self.why == OTHER_SOURCE
-    }
-}
-
 /// Reads the recorded source. It is the WAL if nothing is recorded. Fails if the tables of polling are unusable.
 pub async fn source(admin: &Admin, slot: &str) -> Result<Source, Error> {
     let source = source_for(admin, Operation::Relay, slot).await?;
@@ -107,12 +101,12 @@ pub(crate) async fn has_polling_schema(admin: &Admin) -> Result<bool, Error> {
     admin.exists("read the relay's source", Operation::Relay, statement, &[]).await
 }
 
-/// Reads only the catalog, so it needs no privilege.
+/// Whether the schema `postrider` has the table `name`. This reads only the catalog, so it needs no privilege.
 pub(crate) async fn has_own_table(admin: &Admin, name: &str) -> Result<bool, Error> {
-    admin.exists("read the relay's source", Operation::Relay, crate::sql::schema::RELATION, &[name]).await
+    admin.exists("read the relay's source", Operation::Relay, RELATION, &[name]).await
 }
 
-/// Fails unless `expected` is the recorded source and this connection can read it.
+/// Fails unless `expected` is the recorded source and `admin` can read it.
 pub async fn require_source(admin: &Admin, slot: &str, expected: Source) -> Result<(), Error> {
     match source(admin, slot).await? {
         found if found != expected => Err(found.unexpected(slot)),

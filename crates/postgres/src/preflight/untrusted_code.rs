@@ -1,8 +1,8 @@
 //! Keeps code that a table's owner controls from running with Postrider's privileges.
 //!
 //! A statement on a table can call functions in its indexes, constraints, triggers and casts, some of them while it is
-//! only being planned. [`Admin::outbox`] checks for those that reading calls, and a statement that writes needs its own
-//! call of [`Admin::require_trusted_code`]. The rule itself is `postrider.untrusted_code` in `sql/coverage.sql`.
+//! only being planned. `source::outbox` checks for those that reading calls, and a statement that writes needs its own
+//! call of [`require_trusted_code`]. The rule itself is `postrider.untrusted_code` in `sql/coverage.sql`.
 
 use std::collections::BTreeSet;
 

@@ -7,19 +7,19 @@
 //!
 //! A copied row keeps its number, and therefore its `postrider_position`, across restarts. That position
 //! sorts after everything streamed earlier and before everything streamed later.
+//!
+//! A polling relay copies the rows into `postrider.captured` instead, and delivers them like any other event.
 
-pub(crate) mod captured;
-pub(crate) mod delivered_before;
-mod evidence;
 pub(crate) mod frames;
 pub(crate) mod order;
 pub(crate) mod outbox_table;
-pub(crate) mod published_column;
 mod reader;
 pub(crate) mod records;
 pub(crate) mod selection;
 
 use std::time::Duration;
+
+use postrider_relay::internal::COPY_MARKER;
 
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
@@ -28,18 +28,16 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::coverage::gap::update_gaps;
 use crate::preflight::inspect::Inspection;
-use crate::source::backfill::delivered_before::DeliveredBefore;
-use crate::source::backfill::outbox_table::{Outbox, create_helper_functions};
-use crate::source::backfill::selection::select_rows;
+use crate::preflight::source_kind::Source;
+use crate::source::backfill::outbox_table::{Column, Outbox, create_helper_functions};
+use crate::source::backfill::selection::{DeliveredBefore, Selection, select_rows};
 use crate::source::wal::create_slot::{SlotOptions, create_slot_exporting};
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
 pub use reader::BackfillReader;
-
 pub use selection::Backfill;
-use selection::Selection;
 
 /// The size of a backfill and how much of it is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,16 +191,7 @@ pub(crate) async fn create_slot_with_backfill(
     Ok(())
 }
 
-/// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
-pub(crate) async fn backfill_gap(
-    admin: &Admin,
-    target: &RelayTarget,
-    backfill: &Backfill,
-) -> Result<u64, Error> {
-    backfill_slot(admin, target, backfill, false).await
-}
-
-/// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set.
+/// Copies rows for a slot that already exists, and also records the slot if `record_slot` is set. Returns their number.
 pub(crate) async fn backfill_slot(
     admin: &Admin,
     target: &RelayTarget,
@@ -343,4 +332,48 @@ pub async fn finish_backfill(admin: &Admin, target: &RelayTarget) -> Result<Opti
     let finish = admin.0.client.batch_execute(&statements);
     admin.with_timeout("finish the backfill", Operation::Backfill, COPY_TIMEOUT, finish).await?;
     Ok(Some(sent))
+}
+
+/// Copies the selected rows for a polling relay, ahead of the later events that it has not read yet, and closes the gaps.
+///
+/// The caller must have locked the relay's row in the open transaction before it made the selection.
+pub(crate) async fn capture_rows(
+    admin: &Admin,
+    target: &RelayTarget,
+    selection: &Selection,
+) -> Result<u64, Error> {
+    let slot = literal(target.slot());
+    admin
+        .query(COPY_ROWS, Operation::Backfill, include_str!("backfill/lock_poller.sql"), &[target.slot()])
+        .await?;
+    let start = preflight::end_of(admin, Source::Polling, target.slot()).await?.0;
+
+    let copies: Vec<String> = selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
+    let copy = format!(
+        "with e as materialized ({})
+         insert into postrider.captured (slot, outbox, columns, cells)
+         select {slot}, c.outbox, c.columns, c.cells from ({}) c (number, outbox, columns, cells) order by c.number",
+        order::in_order(&selection.outboxes, |outbox| selection.condition(outbox)),
+        copies.join(" union all ")
+    );
+    let rows = run_copy(admin, &copy).await?;
+    let place = "select postrider.place_copies($1, $2::bigint)";
+    update_copies(admin, COPY_ROWS, place, &[target.slot(), &start.to_string()]).await?;
+    Ok(rows)
+}
+
+/// Selects the rows of one table that the query `e` lists, in the form that the trigger stores, and marks
+/// them as copies.
+fn select_copies(slot: &str, outbox: &Outbox) -> String {
+    let list = |item: fn(&Column) -> String| comma_list(outbox.columns.iter().map(item));
+    format!(
+        "select e.number, (select number from postrider.capture_triggers({slot}) where relation = {}::regclass),
+           (select format('%s', row({}, '{COPY_MARKER}'::text, 16))), format('%s', row({}, true))
+         from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+        literal(&outbox.name.to_string()),
+        list(|column| format!("{}::text, {}", literal(&column.name), column.type_id)),
+        list(Column::reference),
+        outbox.from(),
+        outbox.oid
+    )
 }

@@ -5,9 +5,9 @@
 //! decides up to which number it is safe to read. [`reader`] reads up to that number when the relay has room. A full
 //! relay therefore keeps its lease.
 
+pub(crate) mod dropped_schema;
 pub(crate) mod lease;
 mod reader;
-mod record;
 mod rounds;
 
 use std::time::Duration;

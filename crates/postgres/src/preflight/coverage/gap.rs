@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::full_xid;
+use crate::preflight::coverage::full_xid;
 use crate::sql::quote::literal;
 
 /// A range of transactions whose rows may not have been delivered. Serialized in `status --json`.

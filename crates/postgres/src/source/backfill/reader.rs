@@ -14,12 +14,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::types::Type;
 
-use super::frames;
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::Error;
 use crate::preflight;
+use crate::source::backfill::frames;
 use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use postrider_relay::Role;
 
-use super::COPY_TIMEOUT;
-use super::outbox_table::{Outbox, UUID};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::source::backfill::COPY_TIMEOUT;
+use crate::source::backfill::outbox_table::{Outbox, UUID};
 use crate::sql::quote::literal;
 use crate::sql::state::HAS_REPLAY_HEADER;
 use crate::sql::target::RelayTarget;

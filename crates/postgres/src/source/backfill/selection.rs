@@ -1,20 +1,20 @@
-//! Decides which tables a backfill reads and which of their rows it copies.
+//! Decides which tables a backfill reads and which of their rows it copies. It leaves out the rows that a lost slot is
+//! known to have delivered ([`DeliveredBefore`]), and those that are marked as sent ([`PublishedColumn`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use postrider_relay::Columns;
+use postrider_relay::{Columns, EpochUnit};
 
-use super::delivered_before::DeliveredBefore;
-use super::outbox_table::Outbox;
-use super::published_column::PublishedColumn;
-use super::records::Records;
 use crate::connect::admin::Admin;
-use crate::error::Error;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
-use crate::source::backfill::outbox_table;
-use crate::sql::quote::{comma_list, literal};
+use crate::preflight::inspect::Inspection;
+use crate::source::backfill::outbox_table::{self, NUMBERS, Outbox, TIMES};
+use crate::source::backfill::records::Records;
+use crate::sql::quote::{comma_list, double_quoted, literal};
 use crate::sql::target::RelayTarget;
 
 /// Selects the rows to backfill. The rows of the slot's open gaps are included, but never a row whose event is in the slot's
@@ -88,6 +88,7 @@ fn timestamp(text: &str) -> String {
     format!("{}::timestamptz", literal(text))
 }
 
+/// Resolves `backfill` against the tables and the recorded gaps.
 pub(crate) async fn select_rows(
     admin: &Admin,
     target: &RelayTarget,
@@ -123,4 +124,111 @@ pub(crate) async fn select_rows(
     let has_coverage = inspection.has_coverage;
     let records = Records::of(admin, target).await?;
     Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, checkpoint_at, unmarked, records })
+}
+
+/// The evidence that a lost slot delivered a row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeliveredBefore {
+    /// Rows written by transactions below this id were delivered.
+    Transaction(String),
+    /// Rows whose timestamp is more than `margin` before `at` were delivered.
+    Time {
+        /// The time of the last checkpoint.
+        at: String,
+        /// The longest time that a transaction is assumed to take.
+        margin: Duration,
+    },
+    /// No row is known to be delivered.
+    None,
+    /// Only rows written by transactions in this half-open range may be undelivered.
+    Gap(String, String),
+}
+
+impl DeliveredBefore {
+    /// Derives the evidence from the slot's row in `postrider.relay`.
+    ///
+    /// Where transaction ids prove nothing, `margin` is the caller's promise about event times. With
+    /// [`Duration::MAX`], they are not trusted at all.
+    pub fn of(inspection: &Inspection, margin: Duration) -> DeliveredBefore {
+        let Some(record) = &inspection.record else { return DeliveredBefore::None };
+        let at = record.confirmed_at.clone().filter(|_| margin != Duration::MAX);
+        // A dump can be restored into an older copy of its own cluster, which has yet to assign these ids.
+        let is_past = |xid: &str| {
+            let number = |xid: &str| xid.parse::<u64>().ok();
+            inspection.mark.as_ref().is_none_or(|now| number(xid) <= number(&now.xid))
+        };
+        match (&record.confirmed_xid, at) {
+            (Some(xid), _) if inspection.has_same_xids() && is_past(xid) => {
+                DeliveredBefore::Transaction(xid.clone())
+            }
+            // Transaction ids mean nothing after a dump is restored into another cluster.
+            (_, Some(at)) => DeliveredBefore::Time { at, margin },
+            _ => DeliveredBefore::None,
+        }
+    }
+
+    /// The transaction id below which everything is delivered, if known.
+    pub(crate) fn transaction(&self) -> Option<&str> {
+        match self {
+            DeliveredBefore::Transaction(xid) => Some(xid),
+            DeliveredBefore::Time { .. } | DeliveredBefore::None | DeliveredBefore::Gap(..) => None,
+        }
+    }
+
+    /// An SQL condition that holds if the row `o` may be undelivered.
+    fn is_missing(&self, outbox: &Outbox) -> String {
+        match self {
+            DeliveredBefore::Transaction(xid) => since(xid),
+            DeliveredBefore::Gap(from, to) => format!("({} and not {})", since(from), since(to)),
+            DeliveredBefore::Time { at, margin } => match outbox.time() {
+                Some(time) => format!(
+                    "({time} is null or {time} >= {}::timestamptz - interval '{} seconds')",
+                    literal(at),
+                    margin.as_secs()
+                ),
+                None => "true".to_owned(),
+            },
+            DeliveredBefore::None => "true".to_owned(),
+        }
+    }
+}
+
+/// An SQL condition that holds if `xid` or a later transaction wrote the row `o`.
+fn since(xid: &str) -> String {
+    format!("({} >= {}::numeric)", full_xid("o.xmin"), literal(xid))
+}
+
+const BOOLEAN: u32 = 16;
+
+/// SQL fragments for one table's `outbox.published_at`, in which an application's own poller recorded what it had sent.
+pub(crate) struct PublishedColumn {
+    /// A condition that holds if the row `o` is not marked.
+    pub(crate) is_unmarked: String,
+    /// The SET clause that marks a row.
+    pub(crate) assignment: String,
+}
+
+impl PublishedColumn {
+    pub(crate) fn find(outbox: &Outbox, setting: &str) -> Result<PublishedColumn, FatalProblem> {
+        let (name, unit) = EpochUnit::split(setting);
+        let type_id = outbox.find_column(name).map(|column| column.type_id);
+        let (test, value) = match (type_id, unit) {
+            (Some(BOOLEAN), None) => ("is not true", "true".to_owned()),
+            (Some(id), None) if TIMES.contains(&id) => ("is null", "now()".to_owned()),
+            (Some(id), Some(unit)) if NUMBERS.contains(&id) => {
+                ("is null", format!("floor(extract(epoch from now()) * {})", unit.per_second))
+            }
+            _ => {
+                let what = format!("the table {} has no suitable column {name:?}", outbox.name);
+                let why = "outbox.published_at must be a timestamp, a boolean, or a number with a unit such as \
+                    sent_at::epoch_ms";
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why));
+            }
+        };
+        let column = double_quoted(name);
+        Ok(PublishedColumn {
+            is_unmarked: format!("o.{column} {test}"),
+            assignment: format!("{column} = {value}"),
+        })
+    }
 }

@@ -16,7 +16,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::poller::check_sequence;
+use crate::preflight::coverage::check_sequence;
 use crate::preflight::own_tables::blame_own_tables;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
@@ -175,7 +175,7 @@ impl Lease {
     }
 }
 
-/// Fails if any captured row has a number that the relay has passed. [`Admin::check_polling`] looks only at recent
+/// Fails if any captured row has a number that the relay has passed. `preflight::check_polling` looks only at recent
 /// numbers, so call this once per session.
 pub async fn check_captured_numbers(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let (sql, slot) = ("select postrider.sequence_problem($1, true) as problem", [target.slot()]);

@@ -7,13 +7,12 @@ use postrider_relay::{FollowedTable, Frame, Lsn};
 use tokio::sync::{mpsc, watch};
 use tokio_postgres::Row;
 
-use super::lease::Lease;
-use super::record;
-use super::rounds::Horizon;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::own_tables::blame_own_tables;
 use crate::source::backfill::frames;
+use crate::source::polling::lease::Lease;
+use crate::source::polling::rounds::Horizon;
 
 /// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
 const PAGE_ROWS: u32 = 1000;
@@ -88,7 +87,7 @@ impl Reader {
             if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
                 page.push(self.describe(table, columns)?);
             }
-            let mut cells = record::fields(row.get("cells"), &mut buffer);
+            let mut cells = row_fields(row.get("cells"), &mut buffer);
             let (omitted, mut indexes) = (&self.layouts[&table].omitted, 0..);
             cells.retain(|_| indexes.next().is_some_and(|index| !omitted.contains(&index)));
             page.push(frames::insert(table, &cells));
@@ -110,7 +109,7 @@ impl Reader {
             }
         };
         let (mut types, mut omitted) = (Vec::new(), Vec::new());
-        for (index, column) in record::fields(columns.as_bytes(), &mut buffer).chunks_exact(2).enumerate() {
+        for (index, column) in row_fields(columns.as_bytes(), &mut buffer).chunks_exact(2).enumerate() {
             match column[1].and_then(|oid| str::from_utf8(oid).ok()?.parse().ok()) {
                 None | Some(0) => omitted.push(index),
                 Some(type_id) => {
@@ -121,5 +120,68 @@ impl Reader {
         }
         self.layouts.insert(table, Layout { text: columns.to_owned(), omitted });
         Ok(frames::relation(table, &names, &types))
+    }
+}
+
+/// Parses the text form of a row (PostgreSQL manual, "Composite Type Input and Output Syntax").
+///
+/// Splits `(a,"b ""c""",)` into its fields. An empty field without quotes is NULL. `buffer` receives the unescaped
+/// bytes, and can be reused for the next row.
+fn row_fields<'a>(record: &[u8], buffer: &'a mut Vec<u8>) -> Vec<Option<&'a [u8]>> {
+    let mut rest = record.get(1..record.len().saturating_sub(1)).unwrap_or_default();
+    buffer.clear();
+    buffer.reserve(rest.len());
+    let mut ranges = Vec::with_capacity(16);
+    let (mut start, mut in_quotes, mut was_quoted) = (0, false, false);
+    loop {
+        let special =
+            rest.iter().position(|&byte| byte == b'"' || byte == b'\\' || (byte == b',' && !in_quotes));
+        let (plain, tail) = rest.split_at(special.unwrap_or(rest.len()));
+        buffer.extend_from_slice(plain);
+        rest = match (tail, in_quotes) {
+            ([b'\\', byte, tail @ ..], _) | ([b'"', byte @ b'"', tail @ ..], true) => {
+                buffer.push(*byte);
+                tail
+            }
+            ([b'"', tail @ ..], _) => {
+                (in_quotes, was_quoted) = (!in_quotes, true);
+                tail
+            }
+            _ => {
+                ranges.push((was_quoted || buffer.len() > start).then_some(start..buffer.len()));
+                (start, was_quoted) = (buffer.len(), false);
+                let [b',', tail @ ..] = tail else { break };
+                tail
+            }
+        };
+    }
+    ranges.into_iter().map(|range| range.map(|range| &buffer[range])).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn null_differs_from_the_empty_string() {
+        let expected: [Option<&[u8]>; 5] = [None, Some(b""), Some(b"1"), Some(br#"{"a":"\n,"}"#), None];
+        assert_eq!(row_fields(br#"(,"",1,"{""a"":""\\n,""}",)"#, &mut Vec::new()), expected);
+    }
+
+    proptest! {
+        #[test]
+        fn quoted_values_are_restored(values in prop::collection::vec(prop::option::of(r#"[a"\\,() é]{0,6}"#), 1..5)) {
+            let quote = |value: &String| format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\"\""));
+            let printed: Vec<_> = values.iter().map(|value| value.as_ref().map(quote).unwrap_or_default()).collect();
+            let expected: Vec<_> = values.iter().map(|value| value.as_ref().map(String::as_bytes)).collect();
+            assert_eq!(row_fields(format!("({})", printed.join(",")).as_bytes(), &mut Vec::new()), expected);
+        }
+
+        #[test]
+        fn malformed_input_yields_some_fields(text in r#"[a"\\,()]{0,8}"#) {
+            assert!(!row_fields(text.as_bytes(), &mut Vec::new()).is_empty());
+        }
     }
 }

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::lease::{Lease, ROUNDS_PER_LEASE};
 use crate::error::Error;
 use crate::preflight::own_tables::check_own_tables;
+use crate::source::polling::lease::{Lease, ROUNDS_PER_LEASE};
 use crate::sql::quote::{comma_list, text_array};
 
 /// The first pause before looking at the awaited writers again. Most commits finish within it.

@@ -1,7 +1,12 @@
-//! The task that reads a replication stream and sends its status updates.
+//! The task that reads a replication stream, decodes it into the relay's frames and sends its status updates.
 //!
 //! The two directions are independent, so the server keeps receiving status updates while the relay has no room for
 //! further frames. Otherwise it would end the session after `wal_sender_timeout`.
+//!
+//! pgwire-replication parses the envelope of a message. The transaction boundaries and logical messages inside it are
+//! decoded here (PostgreSQL manual, "Logical Replication Message Formats").
+//!
+//! [`StreamWatchdog`] measures how long the stream has been silent, to detect a dead connection.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -10,8 +15,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::{Buf as _, Bytes};
 use pgwire_replication::protocol::framing::write_copy_data;
-use pgwire_replication::protocol::{encode_standby_status_update, unix_to_pg_timestamp};
+use pgwire_replication::protocol::{
+    PG_EPOCH_MICROS, ReplicationCopyData, encode_standby_status_update, parse_copy_data, unix_to_pg_timestamp,
+};
 use postgres_protocol::message::frontend;
 use postrider_relay::{Frame, Lsn};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader};
@@ -19,9 +27,11 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::frame::{Received, decode};
+use crate::connect::admin::Admin;
 use crate::connect::socket::Socket;
-use crate::connect::wire::{self, Reader, WireError};
+use crate::connect::sqlstate::Operation;
+use crate::connect::wire::{self, Reader, WireError, take};
+use crate::error::Error;
 
 /// The longest delay between an acknowledgement and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
@@ -31,7 +41,7 @@ const BUFFER_FRAMES: usize = 64;
 const READ_BYTES: usize = 128 * 1024;
 
 /// A running stream. Dropping it closes the connection.
-pub(super) struct Receiver {
+pub(crate) struct Receiver {
     /// The last item is the error that ended the session.
     frames: mpsc::Receiver<Result<Received, WireError>>,
     acknowledged: watch::Sender<Lsn>,
@@ -105,7 +115,7 @@ impl Receiver {
         }
     }
 
-    pub(super) fn reported(&self) -> Lsn {
+    pub(crate) fn reported(&self) -> Lsn {
         Lsn(self.shared.reported.load(Relaxed))
     }
 
@@ -209,4 +219,181 @@ async fn send_status_update(
         Ok(())
     })
     .await
+}
+
+/// The transaction being received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct OpenTransaction {
+    pub(super) commit_lsn: Lsn,
+    pub(super) xid: u32,
+}
+
+impl OpenTransaction {
+    /// The lowest slot position that skips this transaction: one byte after the start of its commit record.
+    pub(super) fn position_after_transaction(self) -> Lsn {
+        Lsn(self.commit_lsn.0 + 1)
+    }
+}
+
+/// One message of the stream.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Received {
+    pub(super) frame: Frame,
+    /// The transaction that this frame begins, if any.
+    pub(super) begins: Option<OpenTransaction>,
+    /// The server's position according to the message.
+    pub(super) wal_end: Lsn,
+}
+
+/// Decodes the body of a `CopyData` message.
+fn decode(body: Bytes) -> Result<Received, WireError> {
+    Ok(match parse_copy_data(body)? {
+        ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. } => {
+            let wal_end = Lsn(wal_end.0);
+            Received { frame: Frame::Keepalive { wal_end, reply_requested }, begins: None, wal_end }
+        }
+        ReplicationCopyData::XLogData { wal_end, data, .. } => {
+            let (frame, begins) = decode_pgoutput(data)?;
+            Received { frame, begins, wal_end: Lsn(wal_end.0) }
+        }
+    })
+}
+
+fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), WireError> {
+    if !matches!(data.first(), Some(b'B' | b'C' | b'M')) {
+        return Ok((Frame::Change(data), None));
+    }
+    Ok(match data.get_u8() {
+        b'B' => {
+            let commit_lsn = Lsn(data.try_get_u64()?);
+            let committed_us = data.try_get_i64()?.saturating_add(PG_EPOCH_MICROS);
+            let begins = OpenTransaction { commit_lsn, xid: data.try_get_u32()? };
+            (Frame::Begin { commit_lsn, committed_us }, Some(begins))
+        }
+        b'C' => {
+            let _flags = data.try_get_u8()?;
+            let (commit_lsn, end_lsn) = (Lsn(data.try_get_u64()?), Lsn(data.try_get_u64()?));
+            let _committed_at = data.try_get_i64()?;
+            (Frame::Commit { commit_lsn, end_lsn }, None)
+        }
+        _ => {
+            let (transactional, _lsn) = (data.try_get_u8()? & 1 != 0, data.try_get_u64()?);
+            let prefix = data.split_to(data.iter().take_while(|&&byte| byte != 0).count());
+            let (_terminator, length) = (data.try_get_u8()?, data.try_get_u32()?);
+            (Frame::Message { transactional, prefix, content: take(&mut data, length as usize)? }, None)
+        }
+    })
+}
+
+/// Tracks the time that [`crate::SlotStream::next`] has waited without receiving anything.
+pub(crate) struct StreamWatchdog {
+    limit: Duration,
+    since: Instant,
+    listened_until: Instant,
+}
+
+/// If `next` was not called for this long, the relay has paused reading and the silence does not count.
+const NOT_READING_AFTER: Duration = Duration::from_secs(1);
+
+impl StreamWatchdog {
+    pub(crate) fn new(server_limit: Option<Duration>) -> StreamWatchdog {
+        let now = Instant::now();
+        StreamWatchdog {
+            limit: server_limit.unwrap_or(Duration::from_secs(60)),
+            since: now,
+            listened_until: now,
+        }
+    }
+
+    pub(crate) fn listen(&mut self) -> Listening<'_> {
+        if self.listened_until.elapsed() > NOT_READING_AFTER {
+            self.since = Instant::now();
+        }
+        Listening(self)
+    }
+
+    pub(crate) fn so_far(&self) -> Duration {
+        if self.listened_until.elapsed() > NOT_READING_AFTER { Duration::ZERO } else { self.since.elapsed() }
+    }
+
+    pub(crate) fn is_too_long(&self) -> bool {
+        self.so_far() > self.limit
+    }
+}
+
+/// Whether the walsender `pid` is reading or decoding WAL. Otherwise it waits for more WAL or for the network, and
+/// has sent everything up to its position, or at least a keepalive.
+///
+/// While it works through a large transaction of other tables, it advances without sending anything.
+pub async fn is_walsender_busy(admin: &Admin, pid: i32) -> Result<bool, Error> {
+    // The state is null if the role may not see the activity.
+    let statement = "select from pg_stat_get_activity($1::text::integer)
+        where state is not null and (wait_event_type in ('Client', 'Activity')) is not true";
+    admin.exists("inspect the walsender", Operation::Relay, statement, &[&pid.to_string()]).await
+}
+
+/// A guard that lives for one call of [`crate::SlotStream::next`].
+pub(crate) struct Listening<'a>(&'a mut StreamWatchdog);
+
+impl Listening<'_> {
+    pub(crate) fn on_message(&mut self) {
+        self.0.since = Instant::now();
+    }
+}
+
+impl Drop for Listening<'_> {
+    fn drop(&mut self) {
+        self.0.listened_until = Instant::now();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[test]
+    fn complete_messages_are_decoded_and_truncated_ones_are_errors() {
+        let number = |value: u64| value.to_be_bytes().to_vec();
+        let wal = |parts: &[&[u8]]| [b"w".to_vec(), number(1), number(9), number(0), parts.concat()].concat();
+        for (body, frame) in [
+            (
+                [b"k".to_vec(), number(9), number(0), vec![1]].concat(),
+                Frame::Keepalive { wal_end: Lsn(9), reply_requested: true },
+            ),
+            (
+                wal(&[b"B", &number(5), &number(2), &[0, 0, 0, 7]]),
+                Frame::Begin { commit_lsn: Lsn(5), committed_us: PG_EPOCH_MICROS + 2 },
+            ),
+            (
+                wal(&[b"C\0", &number(5), &number(6), &number(2)]),
+                Frame::Commit { commit_lsn: Lsn(5), end_lsn: Lsn(6) },
+            ),
+            (
+                wal(&[b"M\x01", &number(4), b"app\0\0\0\0\x02hi"]),
+                Frame::Message { transactional: true, prefix: "app".into(), content: "hi".into() },
+            ),
+        ] {
+            let received = decode(body.clone().into()).expect("a complete message");
+            assert_eq!((received.frame, received.wal_end), (frame, Lsn(9)));
+            // An empty pgoutput message is left to the relay's decoder.
+            for length in (0..body.len()).filter(|&length| length != wal(&[]).len()) {
+                assert!(decode(body[..length].to_vec().into()).is_err(), "{length} bytes of {body:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn silence_counts_only_while_reading() {
+        let mut silence = StreamWatchdog::new(Some(Duration::from_millis(200)));
+        let listening = silence.listen();
+        // One long call of `next`.
+        sleep(NOT_READING_AFTER + Duration::from_millis(300)).await;
+        drop(listening);
+        assert!(silence.so_far() > NOT_READING_AFTER && silence.is_too_long());
+        // Reading is paused.
+        sleep(NOT_READING_AFTER + Duration::from_millis(100)).await;
+        assert!(silence.so_far().is_zero() && !silence.is_too_long());
+    }
 }

@@ -1,29 +1,24 @@
 //! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s.
 
-mod consume;
-
 use std::time::Duration;
 
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::acknowledged;
-use super::frame::{OpenTransaction, Received};
-use super::receiver::Receiver;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::replication::ReplicationConnection;
 use crate::connect::socket::Socket;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight;
 use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::inspect::Inspection;
-use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
-use crate::source::wal::unsendable;
-use crate::source::wal::watchdog::StreamWatchdog;
-use crate::sql::quote::{double_quoted, quoted};
+use crate::preflight::{self, relay_row};
+use crate::source::wal::receiver::{OpenTransaction, Received, Receiver, StreamWatchdog};
+use crate::source::wal::{acknowledged, unsendable};
+use crate::sql::checkpoint::Checkpoint;
+use crate::sql::quote::{double_quoted, literal, quoted};
 use crate::sql::target::RelayTarget;
 
 /// The pause between two looks at the slot while the walsender is expected to change it.
@@ -31,7 +26,7 @@ const SLOT_POLL: Duration = Duration::from_millis(20);
 
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
 pub struct SlotStream {
-    receiver: Receiver,
+    pub(crate) receiver: Receiver,
     admin: Admin,
     target: RelayTarget,
     walsender_pid: i32,
@@ -51,19 +46,6 @@ pub struct SlotStream {
 }
 
 impl SlotStream {
-    /// Starts streaming at the slot's position, from the server that `admin` is connected to. Call [`Admin::check`]
-    /// first.
-    ///
-    /// `report_every` is the interval of idle status updates. It is capped at a quarter of
-    /// `wal_sender_timeout`.
-    pub async fn connect(
-        admin: &Admin,
-        target: &RelayTarget,
-        report_every: Duration,
-    ) -> Result<SlotStream, Error> {
-        Self::resume(admin, target, report_every, Lsn(0)).await
-    }
-
     /// Returns the position below which every event is delivered. Call it before [`Self::resume`], once the recovery loop
     /// has accepted the slot.
     #[doc(hidden)]
@@ -91,8 +73,10 @@ impl SlotStream {
         acknowledged::next_xid(admin).await
     }
 
-    /// Like [`Self::connect`], but skips to `delivered` if the slot is behind it. That position must come from
-    /// [`Self::start_storing_positions`].
+    /// Starts streaming from the server that `admin` is connected to, at the slot's position or at `delivered` if that is
+    /// higher. `delivered` must come from [`Self::start_storing_positions`]. Call `preflight::check` first.
+    ///
+    /// `report_every` is the interval of idle status updates. It is capped at a quarter of `wal_sender_timeout`.
     #[doc(hidden)]
     pub async fn resume(
         admin: &Admin,
@@ -260,11 +244,6 @@ impl SlotStream {
         self.last_event >= Some(position)
     }
 
-    /// The acknowledgement that was last written to the server; 0/0 before the first.
-    pub fn last_acknowledged(&self) -> Lsn {
-        self.receiver.reported()
-    }
-
     /// The slot position that would skip the transaction being received.
     pub fn position_after_transaction(&self) -> Option<Lsn> {
         self.open.map(OpenTransaction::position_after_transaction)
@@ -344,6 +323,41 @@ impl SlotStream {
             .await?;
         Ok(facts.confirmed_flush_lsn)
     }
+
+    /// Leaves the slot fully consumed at a clean stop, which `pg_upgrade` requires in order to migrate it.
+    ///
+    /// Recording the slot's final position is itself a transaction that the slot has to pass. The relay therefore records
+    /// a position inside that transaction's own commit record while the stream is still open, and then acknowledges it.
+    /// This follows the rule for any keepalive: no event may precede the position, and the publication is checked first.
+    ///
+    /// Returns the position to acknowledge, or `None` if an event arrives or anything fails. The caller must have
+    /// acknowledged every transaction received so far, and must apply a timeout.
+    async fn consume_remaining_wal(&mut self) -> Option<Lsn> {
+        let inspection = preflight::check(&self.admin, &self.target, Some(self.walsender_pid)).await.ok()?;
+        // A checkpoint would declare the rows of an unfinished backfill delivered.
+        if inspection.record.as_ref().is_some_and(|record| record.existing_sent < record.existing_rows) {
+            return None;
+        }
+        let position = self.record_and_pass(None).await?;
+        // The checkpoint is proven only now. Storing it lets `slot adopt` rule out a gap after the upgrade.
+        match inspection.mark.filter(|_| inspection.record.is_some_and(|record| record.marks)) {
+            Some(checkpoint) => self.record_and_pass(Some(&checkpoint)).await,
+            None => Some(position),
+        }
+    }
+
+    async fn record_and_pass(&mut self, checkpoint: Option<&Checkpoint>) -> Option<Lsn> {
+        let statement = record_own_commit(self.target.slot(), checkpoint);
+        self.admin.batch("record the drain", Operation::Relay, &statement).await.ok()?;
+        let position = preflight::check(&self.admin, &self.target, None).await.ok()?.record?.watermark?;
+        loop {
+            match self.next().await.ok()? {
+                Frame::Keepalive { wal_end, .. } if wal_end >= position => return Some(position),
+                Frame::Keepalive { .. } | Frame::Message { transactional: false, .. } => {}
+                _ => return None,
+            }
+        }
+    }
 }
 
 /// Connects and starts streaming at `start` or the slot's position, whichever is higher. Returns the socket and the pid
@@ -422,4 +436,34 @@ async fn classify_error(
         }
         _ => outage(),
     }
+}
+
+/// Sets `watermark` to a position inside the transaction's commit record, which is longer than 32 bytes. The commit waits
+/// for the synchronous standbys, like every other write of a position that is then acknowledged.
+///
+/// The WAL size of the update is not known in advance, so each attempt predicts it from the previous one. If other
+/// sessions write too much for that to work, the last statement stores a position before the commit.
+fn record_own_commit(slot: &str, checkpoint: Option<&Checkpoint>) -> String {
+    let slot = literal(slot);
+    let checkpoint = checkpoint.map_or_else(String::new, |Checkpoint { xid, at, .. }| {
+        format!(", confirmed_xid = {}, confirmed_at = {}", literal(xid), literal(at))
+    });
+    format!(
+        "do $$
+         declare
+           start pg_lsn;
+           size numeric := 0;
+         begin
+           set local synchronous_commit = on;
+           for attempt in 1..8 loop
+             start := pg_current_wal_insert_lsn();
+             update postrider.relay set watermark = start + (size + 16), drained_at = now(){checkpoint} where slot = {slot};
+             if (start + (size + 16)) - pg_current_wal_insert_lsn() between 1 and 32 then
+               return;
+             end if;
+             size := pg_current_wal_insert_lsn() - start;
+           end loop;
+           update postrider.relay set watermark = start where slot = {slot};
+         end $$"
+    )
 }

@@ -1,14 +1,23 @@
-//! The advisory lock that a relay holds while it is blocked by a transaction that the server cannot send.
+//! A slot that is blocked, because the server cannot send the next transaction or cannot decode the next WAL.
 //!
-//! The slot is inactive during that time. The lock keeps other relays from reading and publishing the same
-//! events again, and lets `doctor` report how far to advance the slot.
+//! The slot is inactive during that time, so the relay holds an advisory lock. The lock keeps other relays from reading
+//! and publishing the same events again, and lets `doctor` report how far to advance the slot.
+//!
+//! WAL cannot be decoded if it was written while the publication did not exist. PostgreSQL 18 skips such WAL by itself,
+//! while older versions fail on it forever. They do not report where it ends, so the position is found by binary search
+//! on temporary copies of the slot.
+
+use std::time::Duration;
 
 use postrider_relay::Lsn;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight;
 use crate::preflight::inspect::Inspection;
+use crate::sql::quote::{double_quoted, literal};
+use crate::sql::target::RelayTarget;
 
 /// The first key of the advisory lock. The second is a hash of the slot name.
 const KEY: i32 = 1_886_548_836;
@@ -17,6 +26,9 @@ const KEY: i32 = 1_886_548_836;
 /// Other releases parse these texts, so they must not change.
 const SETTLING: &str = "postrider settles what is before";
 const SETTLED: &str = "postrider waits before";
+
+/// Each probe for undecodable WAL reads from the slot's `restart_lsn`.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The state of the relay that holds the lock.
 #[derive(Clone, Copy, Debug)]
@@ -97,4 +109,48 @@ pub(crate) async fn check_not_blocked(
 /// The command that skips the unsendable transaction.
 pub(crate) fn advance_command(past: Lsn) -> String {
     format!("postrider slot advance --to {past} --yes")
+}
+
+/// Finds the first position from which the inactive slot can be decoded again, and records the transactions
+/// before it as a gap. The caller then advances the slot. Needs one free replication slot.
+pub async fn end_of_undecodable_wal(admin: &Admin, target: &RelayTarget) -> Result<Lsn, Error> {
+    let inspection = preflight::inspect(admin, target).await?;
+    inspection.check(target)?;
+    let end = inspection.wal_lsn;
+    let Lsn(mut low) = inspection.slot_position().unwrap_or(end);
+    let Lsn(mut high) = end;
+    while low < high {
+        let middle = low.midpoint(high);
+        if decodes(admin, target, Lsn(middle), end).await? {
+            high = middle;
+        } else {
+            low = middle + 1;
+        }
+    }
+    // A backfill that was copied after that position already includes these transactions.
+    let position = Lsn(low);
+    preflight::record_slot_gap(admin, target.slot(), &format!("(existing_lsn >= '{position}') is not true"))
+        .await?;
+    Ok(position)
+}
+
+async fn decodes(admin: &Admin, target: &RelayTarget, from: Lsn, to: Lsn) -> Result<bool, Error> {
+    let (slot, publication) = (literal(target.slot()), literal(&double_quoted(target.publication())));
+    let copy = "'postrider_probe_' || pg_backend_pid()";
+    let probe = format!(
+        "select pg_copy_logical_replication_slot({slot}, {copy}, true);
+         select pg_replication_slot_advance({copy}, '{from}');
+         select count(*) from pg_logical_slot_peek_binary_changes({copy}, '{to}', 10000,
+           'proto_version', '1', 'publication_names', {publication});
+         select pg_drop_replication_slot({copy})"
+    );
+    let decodes = async {
+        match admin.0.client.batch_execute(&probe).await {
+            // The server drops the temporary copy after an error.
+            Err(error) if error.code().is_some_and(|code| code.code() == "42704") => Ok(false),
+            result => result.map(|()| true),
+        }
+    };
+    let what = "skip the WAL that was written without the publication";
+    admin.with_timeout(what, Operation::Replicate, PROBE_TIMEOUT, decodes).await
 }
