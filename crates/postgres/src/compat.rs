@@ -4,6 +4,7 @@
 
 mod admin;
 mod recovery;
+mod source;
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::{
     Replay, ReplayPlan, RequestProgress, ResultCount, SlotOptions, SlotStream, SubmittedRequest, Totals,
     UnsendableLock,
 };
-use crate::{operator, preflight, prune, setup, source};
+use crate::{operator, preflight, prune, setup};
 
 #[deprecated(note = "renamed to `RelayTarget`")]
 pub type Subject = RelayTarget;
@@ -90,15 +91,15 @@ impl Admin {
         target: &RelayTarget,
         backfill: &Backfill,
     ) -> Result<BackfillProgress, Error> {
-        source::count_backfill(self, target, backfill).await
+        crate::source::count_backfill(self, target, backfill).await
     }
     #[deprecated(note = "renamed to `backfill_gap`")]
     pub async fn list_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        source::backfill_gap(self, target, backfill).await
+        crate::source::backfill_slot(self, target, backfill, false).await
     }
     #[deprecated(note = "renamed to `finish_backfill`")]
     pub async fn end_existing(&self, target: &RelayTarget) -> Result<Option<BackfillProgress>, Error> {
-        source::finish_backfill(self, target).await
+        crate::source::finish_backfill(self, target).await
     }
     #[deprecated(note = "renamed to `init_with_backfill`")]
     pub async fn init_behind(
@@ -124,11 +125,11 @@ impl Admin {
     }
     #[deprecated(note = "renamed to `lock_slot`")]
     pub async fn wait_before(&self, slot: &str, past: Option<Lsn>, is_settled: bool) -> Result<(), Error> {
-        source::lock_slot(self, slot, past, is_settled).await
+        crate::source::lock_slot(self, slot, past, is_settled).await
     }
     #[deprecated(note = "renamed to `unlock_slot`")]
     pub async fn wait_no_longer(&self) -> Result<(), Error> {
-        source::unlock_slot(self).await
+        crate::source::unlock_slot(self).await
     }
     #[deprecated(note = "renamed to `wal_end`")]
     pub async fn log_end(&self) -> Result<Lsn, Error> {
@@ -166,7 +167,7 @@ impl Admin {
     }
     #[deprecated(note = "renamed to `unsendable_lock`")]
     pub async fn waits(&self, slot: &str) -> Result<Option<UnsendableLock>, Error> {
-        source::unsendable_lock(self, slot).await
+        crate::source::unsendable_lock(self, slot).await
     }
 }
 

@@ -47,13 +47,11 @@ pub use operator::requests::{EventResult, RequestProgress, ResultCount, Submitte
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
 pub use postrider_credentials::libpq::UrlError;
 pub use preflight::cloud::Provider;
-pub use preflight::coverage::Coverage;
 pub use preflight::coverage::gap::{Gap, GapCause};
-pub use preflight::coverage::poller::PollerFacts;
+pub use preflight::coverage::{Coverage, PollerFacts};
 pub use preflight::inspect::{
-    Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, TableFacts,
+    Inspection, PublicationFacts, QuarantineFacts, RelayRow, SlotFacts, SourceFacts, TableFacts,
 };
-pub use preflight::source_facts::SourceFacts;
 pub use preflight::source_kind::Source;
 pub use preflight::standbys::StandbyFacts;
 pub use prune::delivered::DeliveredXid;
@@ -64,11 +62,9 @@ pub use quarantine::Quarantine;
 pub use setup::plan::Planned;
 pub use setup::recover::{Recovery, SlotRepair};
 pub use setup::slot::{AdvanceTo, Slot};
-pub use source::backfill::delivered_before::DeliveredBefore;
+pub use source::backfill::selection::DeliveredBefore;
 pub use source::backfill::{Backfill, BackfillProgress, BackfillReader};
-pub use source::failover::adopt::Continuity;
-pub use source::failover::history::TimelineHistory;
-pub use source::failover::proof::DeliveredPosition;
+pub use source::failover::{Continuity, DeliveredPosition, TimelineHistory};
 pub use source::polling::PollStream;
 pub use source::polling::lease::{Lease, LeaseHolder};
 pub use source::wal::create_slot::SlotOptions;

@@ -73,7 +73,7 @@ impl Admin {
 
     /// Copies the rows of a recorded gap for a slot that already exists. Returns their number.
     pub async fn backfill_gap(&self, target: &RelayTarget, backfill: &Backfill) -> Result<u64, Error> {
-        source::backfill_gap(self, target, backfill).await
+        source::backfill_slot(self, target, backfill, false).await
     }
 
     /// Completes or abandons the backfill by deleting its copied rows and closing their gaps. Returns the

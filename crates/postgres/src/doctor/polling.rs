@@ -8,7 +8,7 @@ use crate::connect::privileges;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
-use crate::preflight::coverage::poller::PollerFacts;
+use crate::preflight::coverage::PollerFacts;
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::RelayTarget;
 

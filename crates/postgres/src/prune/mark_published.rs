@@ -16,7 +16,7 @@ use crate::preflight::untrusted_code::Access;
 use crate::prune::delivered::{passed_rows, published_xid, quarantined_rows};
 use crate::prune::outbox::retry_while_locked;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::published_column::PublishedColumn;
+use crate::source::backfill::selection::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};

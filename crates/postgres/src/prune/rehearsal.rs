@@ -23,7 +23,7 @@ use crate::prune::archive::archive_statement;
 use crate::prune::delivered::{delivered_xid, passed_rows, quarantined_rows};
 use crate::prune::outbox::require_prunable_safely;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::published_column::PublishedColumn;
+use crate::source::backfill::selection::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};

@@ -24,7 +24,7 @@ use crate::setup::init::install_schema;
 use crate::setup::polling::{lock_relay_row, pausing_writers};
 use crate::setup::slot::slot_drop;
 use crate::source::backfill::Backfill;
-use crate::source::backfill::delivered_before::DeliveredBefore;
+use crate::source::backfill::selection::DeliveredBefore;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
