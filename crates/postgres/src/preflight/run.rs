@@ -5,18 +5,14 @@ use std::sync::atomic::Ordering;
 use postrider_relay::Lsn;
 use serde::Deserialize;
 
-use super::inspect::{self, Inspection};
-use super::relay_row;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Condition, Error, Reason};
-use crate::preflight::coverage;
-use crate::preflight::coverage::Mode;
-use crate::preflight::coverage::cache::cached_coverage;
-use crate::preflight::coverage::poller::PollerFacts;
+use crate::preflight::coverage::{self, Mode, PollerFacts, cached_coverage};
+use crate::preflight::inspect::{self, Inspection};
+use crate::preflight::relay_row;
 use crate::preflight::restore::renumber_restored_rows;
-use crate::preflight::source_kind;
-use crate::preflight::source_kind::{Source, require_source};
+use crate::preflight::source_kind::{self, Source, require_source};
 use crate::sql::position::lsn;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
@@ -50,9 +46,9 @@ async fn inspect_poller(
         return Ok(());
     };
     let what = "inspect the polling source";
-    let statement = "select postrider.polling_status($1)::text";
+    let statement = "select postrider.polling_status($1)::text as status";
     let rows = admin.query(what, Operation::Poll, statement, &[target.slot()]).await?;
-    let json = rows.first().and_then(|row| row.get(0));
+    let json = rows.first().and_then(|row| row.get("status"));
     let json = json
         .ok_or_else(|| Error::outage(what, "the relay has no row in postrider.poller; run postrider init"))?;
     let mut poller: Box<PollerFacts> =
@@ -154,7 +150,7 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
         }
         if relay_row::should_record_count(&inspection) {
             let what = "record the transactions decoded";
-            admin.execute(what, Operation::Relay, &relay_row::counted(), target.slot()).await?;
+            admin.execute(what, Operation::Relay, relay_row::RECORD_COUNT, target.slot()).await?;
         }
         record_checkpoint(admin, target, &inspection, false).await?;
     }
