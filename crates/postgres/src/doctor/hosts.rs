@@ -14,8 +14,8 @@ use crate::sql::quote::literal;
 /// through JSON.
 const STANDBY_SLOT: &str = "
 select coalesce(s.temporary or s.wal_status = 'lost' or to_jsonb(s) ->> 'conflicting' = 'true'
-    or to_jsonb(s) ->> 'invalidation_reason' is not null, false),
-  coalesce(to_jsonb(s) ->> 'synced' = 'false' and current_setting('sync_replication_slots', true) = 'on', false)
+    or to_jsonb(s) ->> 'invalidation_reason' is not null, false) as is_unusable,
+  coalesce(to_jsonb(s) ->> 'synced' = 'false' and current_setting('sync_replication_slots', true) = 'on', false) as is_blocking
 from pg_replication_slots s where s.slot_name = $1::text";
 
 /// These findings have no executable fix, because `doctor --fix` is piped to the primary.
@@ -40,7 +40,7 @@ async fn check_host(admin: &Admin, host: &Host, slot: &str) -> Result<Option<Fin
     let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
     let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
                           the slot synchronization of PostgreSQL or your cluster manager";
-    let (state, why) = match rows.first().map(|row| (row.get(0), row.get(1))) {
+    let (state, why) = match rows.first().map(|row| (row.get("is_unusable"), row.get("is_blocking"))) {
         None => ("is missing", needs_recovery.to_owned()),
         Some((_, true)) => (
             "is not synchronized",

@@ -85,11 +85,11 @@ pub(super) async fn unattended_triggers(admin: &Admin, target: &RelayTarget) -> 
         let fix = format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot));
         Finding::warning(FindingCode::SlotFilling, what, why).fix(fix)
     };
-    Ok(rows.iter().map(|row| finding(row.get(0))).collect())
+    Ok(rows.iter().map(|row| finding(row.get("owner"))).collect())
 }
 
 async fn capture_writers(admin: &Admin) -> Result<Vec<(String, String)>, Error> {
     let statement = "select key, value from jsonb_each_text(postrider.capture_writers())";
     let rows = admin.query(WHAT, Operation::Poll, statement, &[]).await?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+    Ok(rows.iter().map(|row| (row.get("key"), row.get("value"))).collect())
 }

@@ -29,14 +29,6 @@ select format('alter database %I connection limit -1', d.datname) from pg_databa
 where d.datname = current_database() and datconnlimit >= 0
   and datconnlimit <= greatest($1::integer, (select count(*) from pg_stat_activity a where a.datid = d.oid))";
 
-/// If another application has locked the relay's row for slot $1, this statement waits and fails after `lock_timeout`.
-/// It ignores locks held by Postrider, because a healthy relay can hold that lock for minutes.
-const AWAIT_FOREIGN_LOCK: &str = "
-select from postrider.relay r where slot = $1 and exists (
-  select from pg_locks l join pg_stat_activity a using (pid)
-  where l.transactionid = r.xmax and l.granted and a.application_name <> current_setting('application_name'))
-for no key update";
-
 /// What the relay's configuration adds to a rehearsal.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
@@ -85,15 +77,14 @@ pub async fn rehearse_delivery(
 /// Updates the relay's row, unless a running relay has locked it.
 async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     const WHAT: &str = "record a checkpoint";
-    admin
-        .query("lock the row in postrider.relay", Operation::Relay, AWAIT_FOREIGN_LOCK, &[target.slot()])
-        .await?;
-    let lock = "select pg_snapshot_xmin(pg_current_snapshot())::text from postrider.relay
-        where slot = $1 for update skip locked";
+    let wait = include_str!("rehearsal/await_foreign_lock.sql");
+    admin.query("lock the row in postrider.relay", Operation::Relay, wait, &[target.slot()]).await?;
+    let lock = include_str!("rehearsal/try_lock_record.sql");
     let Some(row) = admin.query(WHAT, Operation::Relay, lock, &[target.slot()]).await?.pop() else {
         return Ok(());
     };
-    let (statement, parameters) = (relay_row::checkpoint(admin, None), [target.slot(), row.get(0), "now"]);
+    let (statement, parameters) =
+        (relay_row::checkpoint(admin, None), [target.slot(), row.get("xid"), "now"]);
     let rows = admin.execute_with(WHAT, Operation::Relay, &statement, &parameters).await?;
     require_effect(WHAT, "postrider.relay", rows)
 }
@@ -122,16 +113,19 @@ async fn poll(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
 /// Inserts and deletes a row in the table that holds the copies of a backfill. The row takes no number from the
 /// sequence, so a polling relay does not wait for this transaction.
 pub(super) async fn copy_and_delete(admin: &Admin, source: Source) -> Result<(), Error> {
-    let (table, row) = match source {
-        Source::Wal => ("postrider.existing", "(slot, number, outbox, cells) values ($1, 0, 0, '{}')"),
+    let (table, statements) = match source {
+        Source::Wal => (
+            "postrider.existing",
+            [include_str!("rehearsal/insert_existing.sql"), include_str!("rehearsal/delete_existing.sql")],
+        ),
         Source::Polling => (
             "postrider.captured",
-            "(slot, seq, outbox, columns, cells) overriding system value values ($1, 1, 0, '()', '()')",
+            [include_str!("rehearsal/insert_captured.sql"), include_str!("rehearsal/delete_captured.sql")],
         ),
     };
     let what = format!("write to {table}");
-    for statement in [format!("insert into {table} {row}"), format!("delete from {table} where slot = $1")] {
-        require_effect(&what, table, admin.execute(&what, Operation::Poll, &statement, SCRATCH_SLOT).await?)?;
+    for statement in statements {
+        require_effect(&what, table, admin.execute(&what, Operation::Poll, statement, SCRATCH_SLOT).await?)?;
     }
     Ok(())
 }

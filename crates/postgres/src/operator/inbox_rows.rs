@@ -62,19 +62,8 @@ pub struct InboxFilter {
 }
 
 const BY_ID: &str = include_str!("inbox_rows/by_id.sql");
-
-const RETRY: &str = "
-    update postrider.inbox set status = 'received', attempts = 0, lease_until = null
-    where consumer = $1 and source = $2 and message_id = $3
-        and (status = 'failed' or status = 'processing' and lease_until <= clock_timestamp())
-    returning 1";
-
-/// Never deletes a completed message or one with an active lease.
-const DISCARD: &str = "
-    delete from postrider.inbox
-    where consumer = $1 and source = $2 and message_id = $3
-        and (status in ('received', 'failed') or status = 'processing' and lease_until <= clock_timestamp())
-    returning 1";
+const RETRY: &str = include_str!("inbox_rows/retry.sql");
+const DISCARD: &str = include_str!("inbox_rows/discard.sql");
 
 /// Whether this database has an inbox.
 pub async fn has_inbox(admin: &Admin) -> Result<bool, Error> {

@@ -29,6 +29,7 @@ pub async fn exclusive_publication(admin: &Admin, target: &RelayTarget) -> Resul
         return Ok(None);
     }
     let rows = admin.query(what, Operation::Relay, OTHER_TABLES, &[name]).await?;
-    let mut tables = rows.iter().map(|row| TableName { schema: row.get(0), table: row.get(1) });
+    let mut tables =
+        rows.iter().map(|row| TableName { schema: row.get("nspname"), table: row.get("relname") });
     Ok(tables.all(|table| target.tables().contains(&table)).then(|| quoted(name)))
 }

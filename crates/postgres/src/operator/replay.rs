@@ -23,8 +23,7 @@ use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::CANCELLED;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::{comma_list, literal, quoted};
-use crate::sql::state::HAS_REPLAY_HEADER;
-use crate::sql::state::RowState::{Parked, Scheduled};
+use crate::sql::state::RowState::Scheduled;
 use crate::sql::target::{RelayTarget, TableName};
 
 /// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
@@ -138,8 +137,8 @@ pub async fn submit_replay_rows(
     let statement = insert(target, plan, to, id);
     admin.begin(what).await?;
     let inserted = query_locations(admin, what, &statement, rows).await?;
-    let ids: Vec<i64> = inserted.iter().map(|row| row.get(0)).collect();
-    let delete = "delete from postrider.command where id = any($1)";
+    let ids: Vec<i64> = inserted.iter().map(|row| row.get("id")).collect();
+    let delete = include_str!("replay/delete_requests.sql");
     admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, delete, &[(&ids, Type::INT8_ARRAY)]).await?;
     admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, admin.0.client.end("commit")).await?;
     Ok(ids.len() as u64)
@@ -157,15 +156,15 @@ pub async fn parked_replay_rows(
     since: Lsn,
     id: Option<i64>,
 ) -> Result<Vec<(String, u64)>, Error> {
-    let own = id.map_or_else(String::new, |id| format!("and coalesce(q.replay_id, {id}) = {id}"));
-    let statement = format!(
-        "select q.reason, count(*) from postrider.quarantine q
-         where q.slot = $1 and q.commit_lsn >= '{since}' and q.state = {Parked} and {HAS_REPLAY_HEADER} {own}
-         group by 1 order by 1"
-    );
-    let rows =
-        admin.query("count quarantined replays", Operation::Operate, &statement, &[target.slot()]).await?;
-    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
+    let (what, slot, since) = ("count quarantined replays", target.slot(), since.to_string());
+    let rows = if let Some(id) = id {
+        let statement = include_str!("replay/count_parked.sql");
+        admin.query(what, Operation::Operate, statement, &[slot, &since, &id.to_string()]).await?
+    } else {
+        let statement = include_str!("compat/count_parked_replays.sql");
+        admin.query(what, Operation::Operate, statement, &[slot, &since]).await?
+    };
+    Ok(rows.iter().map(|row| (row.get("reason"), row.get::<_, i64>("events").cast_unsigned())).collect())
 }
 
 /// Builds the INSERT of the requests, for [`query_locations`].

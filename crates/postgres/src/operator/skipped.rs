@@ -23,15 +23,6 @@ pub enum Skipped<'a> {
     Gap(&'a Gap),
 }
 
-/// Adds a range for the table $2, from transaction $3 to transaction $4 and time $5. `empty` says that no table has a row.
-const RECORD: &str = "
-update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_object('relation', $2::bigint,
-  'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
-  'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint),
-  'at', coalesce($5::timestamptz, clock_timestamp()),
-  'empty', (select every(pg_relation_size(t::oid) = 0) from jsonb_object_keys(coverage -> 'relations') t))
-where slot = $1";
-
 impl Skipped<'_> {
     /// Stores the range in the relay's record, if the schema has a column for it.
     pub async fn record(self, admin: &Admin, slot: &str) -> Result<(), Error> {
@@ -45,7 +36,11 @@ impl Skipped<'_> {
         };
         let [relation, from, to] = numbers.map(|number| number.map(|number| number.to_string()));
         let parameters = [Some(slot), relation.as_deref(), from.as_deref(), to.as_deref(), at];
-        admin.query_nullable("record the skipped rows", Operation::Relay, RECORD, &parameters).await.map(drop)
+        let statement = include_str!("find/record_skipped.sql");
+        admin
+            .query_nullable("record the skipped rows", Operation::Relay, statement, &parameters)
+            .await
+            .map(drop)
     }
 }
 

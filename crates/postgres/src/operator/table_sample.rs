@@ -91,8 +91,8 @@ impl TypeClass {
 
 /// Lists the same columns as [`Admin::outbox`], in the same order.
 const DETAILS: &str = "
-select format_type(a.atttypid, a.atttypmod), t.typcategory in ('S', 'E'), a.attnotnull,
-  exists (select from pg_constraint k where k.conrelid = a.attrelid and k.contype = 'p' and k.conkey = array[a.attnum])
+select format_type(a.atttypid, a.atttypmod) as type_name, t.typcategory in ('S', 'E') as is_text, a.attnotnull as not_null,
+  exists (select from pg_constraint k where k.conrelid = a.attrelid and k.contype = 'p' and k.conkey = array[a.attnum]) as is_key
 from pg_attribute a join pg_type t on t.oid = a.atttypid
 where a.attrelid = $1::oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = '' order by a.attnum";
 
@@ -106,10 +106,10 @@ pub async fn describe_table(admin: &Admin, name: &TableName) -> Result<TableSamp
         admin.query("inspect the table", Operation::Operate, DETAILS, &[&outbox.oid.to_string()]).await?;
     let columns = outbox.columns.iter().zip(details).map(|(column, row)| TableColumn {
         name: column.name.clone(),
-        type_name: row.get(0),
-        class: if row.get(1) { TypeClass::Text } else { TypeClass::of(column.type_id) },
-        not_null: row.get(2),
-        is_key: row.get(3),
+        type_name: row.get("type_name"),
+        class: if row.get("is_text") { TypeClass::Text } else { TypeClass::of(column.type_id) },
+        not_null: row.get("not_null"),
+        is_key: row.get("is_key"),
     });
     Ok(TableSample { columns: columns.collect(), outbox, rows: Vec::new() })
 }

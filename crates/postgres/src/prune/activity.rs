@@ -2,10 +2,12 @@
 //!
 //! The counts lag by some seconds, and can be reset or turned off. They may therefore postpone a task, but not prevent it.
 
-use crate::connect::admin::Admin;
+use tokio_postgres::types::Type;
+
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::table_array;
 use crate::sql::target::RelayTarget;
 
 const ACTIVITY: &str = include_str!("activity.sql");
@@ -27,8 +29,11 @@ pub struct Activity {
 impl Activity {
     /// Reads the totals. This reads only the catalog.
     pub async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
-        let statement = ACTIVITY.replace("$1", &table_array(target));
-        let rows = admin.query("read the statistics", Operation::Relay, &statement, &[]).await?;
+        let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
+        let parameters: [Parameter<'_>; 1] = [(&tables, Type::TEXT_ARRAY)];
+        let rows = admin
+            .query_within("read the statistics", Operation::Relay, QUERY_TIMEOUT, ACTIVITY, &parameters)
+            .await?;
         Ok(rows.first().map_or_else(Self::default, |row| Self {
             outbox_updates: row.get("outbox_updates"),
             cancellation_changes: row.get("cancellation_changes"),

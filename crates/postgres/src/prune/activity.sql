@@ -1,5 +1,6 @@
+-- Sums the server's counts of changed rows for the outbox tables with the names $1 and for Postrider's own tables.
 with recursive outbox (oid) as (
-  select c.oid from unnest($1) name, lateral (
+  select c.oid from unnest($1::text[]) name, lateral (
     select c.oid from pg_namespace n join pg_class c on c.relnamespace = n.oid
     where n.nspname = (parse_ident(name))[1]::name and c.relname = (parse_ident(name))[2]::name limit 1) c
   union all

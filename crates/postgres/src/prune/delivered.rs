@@ -6,32 +6,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use postrider_relay::{Lsn, Role};
+use tokio_postgres::types::{PgLsn, Type};
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::{full_xid, table_array};
+use crate::preflight::coverage::full_xid;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::state::RowState::{Scheduled, Waiting};
-use crate::sql::state::UNDELIVERED;
 use crate::sql::target::RelayTarget;
-use crate::sql::text::{Sql, sql};
 use crate::{preflight, source};
 
 /// Reads the oldest open transaction and the end of the WAL. All older transactions and their subtransactions
 /// ended before that position. `pg_current_wal_lsn()` would be wrong: an asynchronous commit is visible
 /// before it is written.
-const NOW: &str =
-    "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()::text";
+const NOW: &str = "select pg_snapshot_xmin(pg_current_snapshot())::text::bigint as xid, pg_current_wal_insert_lsn()::text as lsn";
 
 /// Writes a commit record, because a slot may not reach the insert position until more WAL follows it.
 pub(crate) const WRITE_WAL: &str = "select pg_current_xact_id()";
 
-/// Returns a row for each running relay that has not reached position $1. Unless $2 is empty, only that relay counts.
-const BEHIND: &str = "
-select from postrider.relay r join pg_replication_slots s on s.slot_name = r.slot
-where s.active and s.confirmed_flush_lsn < $1::pg_lsn and $2 in ('', r.slot)";
+const BEHIND: &str = include_str!("delivered/relays_behind.sql");
+
+/// Reads the limits of all relays for the table with OID $5 and its partitions.
+const DELIVERED_BELOW: &str = "
+select slot, relation, below, held from postrider.delivered_below($1, $2, $3, $4)
+where relation in (select relid::oid from pg_partition_tree($5::oid) union select $5::oid)";
 
 /// How long to wait for the relays to catch up before falling back to their checkpoints.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 const WHAT: &str = "read the slot's position";
 
 /// The stored events whose outbox rows are kept. Each term matches a partial index.
-static KEPT: Sql = sql!("q.state in {UNDELIVERED} or q.state = {Waiting}");
+const KEPT: &str = "q.state in ('parked', 'released') or q.state = 'waiting'";
 
 /// A point in time that pruning compares the relays with: all transactions below `xid` ended before `lsn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,8 @@ async fn passed_xid(
         });
     }
     let now = admin.query(WHAT, Operation::Relay, NOW, &[]).await?;
-    let (xid, end): (i64, String) = now.first().map(|row| (row.get(0), row.get(1))).unwrap_or_default();
+    let (xid, end): (i64, String) =
+        now.first().map(|row| (row.get("xid"), row.get("lsn"))).unwrap_or_default();
     let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
     admin.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
@@ -160,29 +161,36 @@ pub(crate) async fn passed_rows(
     outbox: &Outbox,
     point: DeliveredXid,
 ) -> Result<Passed, Error> {
-    let (DeliveredXid { xid, lsn, has_coverage, .. }, table) = (point, outbox.oid);
-    let tree = format!("(select relid::oid from pg_partition_tree({table}::oid) union select {table}::oid)");
+    let DeliveredXid { xid, lsn, has_coverage, .. } = point;
     let statement = if has_coverage {
-        let tables = table_array(target);
-        format!(
-            "select * from postrider.delivered_below($1, {tables}, {xid}, '{lsn}') where relation in {tree}"
-        )
+        DELIVERED_BELOW.to_owned()
     } else {
         // Until `init` upgrades the schema, only the position of this relay's slot is known.
         format!(
-            "select $1, t.relid, greatest(0, {}, case when s.confirmed_flush_lsn >= '{lsn}' then {xid} end), null
-             from pg_replication_slots s, {tree} t where s.slot_name = $1 and s.wal_status <> 'lost'",
+            "select $1 as slot, t.relid as relation, null as held,
+               greatest(0, {}, case when s.confirmed_flush_lsn >= $4 then $3 end) as below
+             from pg_replication_slots s, (select relid::oid from pg_partition_tree($5::oid) union select $5::oid) t
+             where s.slot_name = $1 and s.wal_status <> 'lost'",
             full_xid("s.catalog_xmin")
         )
     };
+    let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
+    let parameters: [Parameter<'_>; 5] = [
+        (&target.slot(), Type::TEXT),
+        (&tables, Type::TEXT_ARRAY),
+        (&xid, Type::INT8),
+        (&PgLsn::from(lsn.0), Type::PG_LSN),
+        (&outbox.oid, Type::OID),
+    ];
     let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
-    for row in admin.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await? {
-        if point.is_for_own_slot && row.get::<_, &str>(0) != target.slot() {
+    for row in admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, &statement, &parameters).await? {
+        let slot: String = row.get("slot");
+        if point.is_for_own_slot && slot != target.slot() {
             continue;
         }
-        let limit = limits.entry(row.get(1)).or_insert(xid);
-        *limit = row.get::<_, i64>(2).min(*limit);
-        holds.extend(row.get::<_, Option<String>>(3).map(|held| (row.get::<_, String>(0), held)));
+        let limit = limits.entry(row.get("relation")).or_insert(xid);
+        *limit = row.get::<_, i64>("below").min(*limit);
+        holds.extend(row.get::<_, Option<String>>("held").map(|held| (slot, held)));
     }
     let mut held_by = BTreeSet::new();
     for (slot, held) in holds {
@@ -208,20 +216,21 @@ pub(super) async fn quarantined_rows(
     point: DeliveredXid,
 ) -> Result<String, Error> {
     let what = "read the quarantine";
-    let scheduled = if point.is_for_marking { format!(" or q.state = {Scheduled}") } else { String::new() };
+    let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
     let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
     let id = outbox.part(Role::Id);
     let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
     let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };
-    let exist =
-        format!("select exists (select {undelivered}), exists (select {undelivered} and {unidentified})");
+    let exist = format!(
+        "select exists (select {undelivered}) as kept, exists (select {undelivered} and {unidentified}) as unidentified"
+    );
     let exist = admin.query(what, Operation::Relay, &exist, &[]).await?;
-    let exists = |column: usize| exist.first().is_some_and(|row| row.get(column));
+    let exists = |column: &str| exist.first().is_some_and(|row| row.get(column));
     let mut terms = vec!["false".to_owned()];
-    if let Some(id) = id.filter(|_| exists(0)) {
+    if let Some(id) = id.filter(|_| exists("kept")) {
         terms.push(format!("exists (select {undelivered} and {stored_id} = format('%s', {id}))"));
     }
-    if exists(1) {
+    if exists("unidentified") {
         terms.push(format!(
             "coalesce(({})::text || '/' || ({})::text, '') in (
                select distinct coalesce(q.aggregate_type || '/' || q.aggregate_id, '') {undelivered} and {unidentified})",

@@ -26,7 +26,6 @@ pub struct Retention {
     pub occurred_at: String,
 }
 
-/// Reads the [`Facts`] of table $2 in schema $1, with timestamp column $3 and a retention of $4 seconds.
 const FACTS: &str = include_str!("old_rows/facts.sql");
 
 /// The pages that one statement deletes from, which hold a few thousand typical rows.

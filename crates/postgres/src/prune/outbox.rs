@@ -179,7 +179,10 @@ async fn drop_partitions(
             retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?
         };
         let Some((name, events)) = found.first().and_then(|row| {
-            Some((row.get::<_, Option<String>>(0)?, row.get::<_, Option<i64>>(1)?.cast_unsigned()))
+            Some((
+                row.get::<_, Option<String>>("dropped")?,
+                row.get::<_, Option<i64>>("events")?.cast_unsigned(),
+            ))
         }) else {
             return Ok(());
         };
@@ -198,7 +201,7 @@ async fn drop_empty_partition(admin: &Admin, parameters: &[&str]) -> Result<Vec<
             Err(error) if error.is_conflict() => Vec::new(),
             found => found?,
         };
-    found.retain(|row| row.get::<_, Option<i64>>(1) == Some(0));
+    found.retain(|row| row.get::<_, Option<i64>>("events") == Some(0));
     admin.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
     Ok(found)
 }

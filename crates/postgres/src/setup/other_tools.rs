@@ -7,6 +7,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::source_kind::Source;
 use crate::setup::plan;
+use crate::setup::slot::recorded_slots;
 use crate::sql::quote::comma_list;
 use crate::sql::target::RelayTarget;
 
@@ -18,9 +19,8 @@ const IN_SCHEMA: &str =
     where s.pnpubid = p.oid and n.nspname = 'postrider')";
 
 /// The slots that can read a publication of this database. The server does not record which one they read.
-const SLOTS: &str = "select slot_name::text from pg_replication_slots
-    where plugin = 'pgoutput' and database = current_database() and slot_name <> $1";
-const NOT_A_RELAY: &str = "and slot_name not in (select slot from postrider.relay)";
+const OTHER_SLOTS: &str = "select slot_name::text from pg_replication_slots
+    where plugin = 'pgoutput' and database = current_database() and slot_name <> $1 order by 1";
 
 /// Returns the database's owner if `pg_dump` would fail for that role in the schema `postrider`.
 const OWNER_WITHOUT_ACCESS: &str = "
@@ -47,8 +47,9 @@ pub async fn published_tables(
     admin: &Admin,
     relay: Option<(&RelayTarget, Source)>,
 ) -> Result<Option<PublishedTables>, Error> {
+    const WHAT: &str = "look for subscribers";
     let names = async |statement: &str, parameters: &[&str]| {
-        let rows = admin.query("look for subscribers", Operation::Create, statement, parameters).await?;
+        let rows = admin.query(WHAT, Operation::Create, statement, parameters).await?;
         Ok::<Vec<String>, Error>(rows.iter().map(|row| row.get(0)).collect())
     };
     let in_schema = if admin.version() >= 15 { IN_SCHEMA } else { "" };
@@ -63,9 +64,11 @@ pub async fn published_tables(
     if publications.is_empty() || !plan::plan(admin, component).await?.iter().any(Planned::adds_columns) {
         return Ok(None);
     }
-    let not_a_relay = if preflight::has_own_table(admin, "relay").await? { NOT_A_RELAY } else { "" };
-    let own_slot = relay.map_or("", |(target, _)| target.slot());
-    let slots = names(&format!("{SLOTS} {not_a_relay} order by 1"), &[own_slot]).await?;
+    let mut slots = names(OTHER_SLOTS, &[relay.map_or("", |(target, _)| target.slot())]).await?;
+    if preflight::has_own_table(admin, "relay").await? {
+        let relays = recorded_slots(admin, WHAT, Operation::Create).await?;
+        slots.retain(|slot| !relays.contains(slot));
+    }
     let readers = if slots.is_empty() {
         "no other slot reads it at present".to_owned()
     } else {

@@ -68,7 +68,7 @@ pub async fn init_polling(
 }
 
 async fn has_poller_row(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
-    let row = "select from postrider.poller where slot = $1";
+    let row = include_str!("polling/find_poller.sql");
     Ok(preflight::has_own_table(admin, "poller").await?
         && admin.exists("look for the relay", Operation::Create, row, &[target.slot()]).await?)
 }
@@ -144,7 +144,7 @@ async fn explain_refused_trigger(
 }
 
 pub(super) async fn lock_relay_row(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let lock = "select from postrider.relay where slot = $1 for update";
+    let lock = include_str!("polling/lock_record.sql");
     admin.execute("lock the relay's record", Operation::Relay, lock, target.slot()).await.map(drop)
 }
 

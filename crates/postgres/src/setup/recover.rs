@@ -11,7 +11,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::gap::{Gap, update_gaps};
-use crate::preflight::source_kind::{POLLS, Source};
+use crate::preflight::source_kind::Source;
 use crate::setup::init::{create_objects, ensure_slot};
 use crate::setup::polling::recover_polling;
 use crate::source::backfill::Backfill;
@@ -20,16 +20,6 @@ use crate::source::wal::progress::Progress;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
-
-/// Lists the open transactions that began before the end of the gaps of slot $1 and write to an outbox table, or
-/// to any table if none is recorded. A prepared transaction has no pid.
-const OPEN_WRITERS: &str = "
-select distinct coalesce('pid ' || x.pid, 'a prepared transaction')
-from postrider.relay r, pg_locks x join pg_locks w using (virtualtransaction)
-where r.slot = $1 and x.locktype = 'transactionid' and x.granted and age(x.transactionid) > age(r.gap_to::xid)
-  and w.mode = 'RowExclusiveLock' and w.database = (select oid from pg_database where datname = current_database())
-  and (to_jsonb(r) #> '{coverage,relations}' ? w.relation::text
-    or to_jsonb(r) -> 'gap_details' @> jsonb_build_array(jsonb_build_object('relation', w.relation::bigint))) is not false";
 
 const WRITERS_POLL: Duration = Duration::from_millis(100);
 
@@ -86,12 +76,13 @@ pub async fn repair(
     if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
         preflight::record_slot_gap(admin, target.slot(), "true").await?;
         if inspection.is_upgraded() {
-            let statement = format!(
-                "update postrider.relay set system_identifier = {}{} where slot = $1",
-                literal(&inspection.system_identifier),
-                inspection.reset_coverage_after_upgrade()
-            );
-            admin.execute("record the upgrade", Operation::Relay, &statement, target.slot()).await?;
+            let statement = if inspection.has_coverage {
+                include_str!("recover/record_upgrade.sql")
+            } else {
+                include_str!("compat/record_upgrade.sql")
+            };
+            let parameters = [target.slot(), &inspection.system_identifier];
+            admin.execute_with("record the upgrade", Operation::Relay, statement, &parameters).await?;
         }
     }
     if inspection.has_coverage {
@@ -133,47 +124,36 @@ pub async fn dismiss_gaps(
     if gaps.is_empty() {
         return Ok(gaps);
     }
-    let statements = if inspection.has_coverage {
+    let what = "dismiss the gaps";
+    if inspection.has_coverage {
         // A gap that has grown in the meantime has another end, and is kept.
         let dismissed = literal(&serde_json::to_string(&gaps).expect("a gap is plain data"));
         let keep = format!("not {dismissed}::jsonb @> jsonb_build_array(g - 'copied')");
-        update_gaps(target.slot(), "g", &keep)
+        admin.batch(what, Operation::Relay, &update_gaps(target.slot(), "g", &keep)).await?;
     } else {
-        format!(
-            "update postrider.relay set gap_from = null, gap_to = null where slot = {}",
-            literal(target.slot())
-        )
-    };
-    admin.batch("dismiss the gaps", Operation::Relay, &statements).await?;
+        admin.execute(what, Operation::Relay, include_str!("compat/dismiss_gap.sql"), target.slot()).await?;
+    }
     Ok(gaps)
 }
 
 /// Deletes the record of a slot that no longer exists, so that `prune` stops keeping rows for it. Returns
 /// false if there is no such record.
 pub async fn slot_forget(admin: &Admin, slot: &str) -> Result<bool, Error> {
-    let statement = &format!(
-        "with forgotten as (
-          delete from postrider.relay r where slot = $1 and not {POLLS} and not exists (
-            select from pg_replication_slots where slot_name = $1 and database = current_database())
-          returning slot),
-        backfill as (delete from postrider.existing where slot in (table forgotten))
-        select from forgotten"
-    );
-    admin.exists("forget the slot", Operation::Relay, statement, &[slot]).await
+    admin.exists("forget the slot", Operation::Relay, include_str!("slot/forget.sql"), &[slot]).await
 }
 
 /// Waits for transactions that may have inserted during a gap, because their rows are not visible yet.
 async fn wait_for_writers(admin: &Admin, target: &RelayTarget, limit: Duration) -> Result<(), Error> {
+    let statement = include_str!("recover/open_writers.sql");
     let deadline = Instant::now() + limit;
     loop {
-        let rows = admin
-            .query("look for open transactions", Operation::Relay, OPEN_WRITERS, &[target.slot()])
-            .await?;
+        let rows =
+            admin.query("look for open transactions", Operation::Relay, statement, &[target.slot()]).await?;
         if rows.is_empty() {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let writers: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+            let writers: Vec<&str> = rows.iter().map(|row| row.get("writer")).collect();
             let what =
                 format!("transactions from the time of the gap are still open: {}", writers.join(", "));
             let why = "their rows cannot be read before they commit; end them, or raise --wait";

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use postrider_relay::Lsn;
 use serde::Deserialize;
+use tokio_postgres::types::Type;
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
 use crate::preflight;
@@ -62,36 +63,45 @@ pub enum AdvanceTo {
 /// Advancing a slot decodes all WAL up to the new position, which can take long.
 const ADVANCE_LIMIT: Duration = Duration::from_secs(3600);
 
+/// Describes all slots as one JSON array. $1 lists the recorded ones. A database name may not be valid in the current
+/// database's encoding, so it is escaped if the two differ.
+const SLOTS: &str = r"
+select coalesce(jsonb_agg(to_jsonb(s) || jsonb_build_object('name', s.slot_name,
+  'retained_bytes', case when not pg_is_in_recovery()
+    then pg_wal_lsn_diff(pg_current_wal_lsn(), s.restart_lsn)::bigint end,
+  'lag_bytes', case when not pg_is_in_recovery()
+    then pg_wal_lsn_diff(pg_current_wal_lsn(), s.confirmed_flush_lsn)::bigint end,
+  'safe_bytes', s.safe_wal_size, 'recorded', s.slot_name::text = any ($1),
+  'database', case when (select count(distinct d.encoding) from pg_database d
+      where d.datname in (s.database, current_database())) = 2
+    then encode(replace(s.database::text, '\', '\\')::bytea, 'escape') else s.database::text end,
+  'elsewhere', coalesce(s.database <> current_database(), false)) order by s.slot_name), '[]')::text as slots
+from pg_replication_slots s";
+
 /// Lists all slots of the server, sorted by name.
 pub async fn slot_list(admin: &Admin) -> Result<Vec<Slot>, Error> {
-    let rows = match slots(admin, "exists (select from postrider.relay r where r.slot = s.slot_name)").await {
+    let what = "list the slots";
+    let recorded = match recorded_slots(admin, what, Operation::Relay).await {
         Err(Error::Stop(problem)) if matches!(problem.reason, Reason::NoSchema | Reason::Rights) => {
-            slots(admin, "false").await
+            Vec::new()
         }
-        listed => listed,
+        recorded => recorded?,
     };
-    serde_json::from_str(rows?.as_str())
+    let rows = admin
+        .query_within(what, Operation::Relay, QUERY_TIMEOUT, SLOTS, &[(&recorded, Type::TEXT_ARRAY)])
+        .await?;
+    serde_json::from_str(rows[0].get("slots"))
         .map_err(|e| Error::outage("list the slots: read the server's answer", e))
 }
 
-async fn slots(admin: &Admin, recorded: &str) -> Result<String, Error> {
-    // A database name may not be valid in the current database's encoding, so it is escaped if the two
-    // differ.
-    let statement = format!(
-        r"select coalesce(jsonb_agg(to_jsonb(s) || jsonb_build_object('name', s.slot_name,
-           'retained_bytes', case when not pg_is_in_recovery()
-             then pg_wal_lsn_diff(pg_current_wal_lsn(), s.restart_lsn)::bigint end,
-           'lag_bytes', case when not pg_is_in_recovery()
-             then pg_wal_lsn_diff(pg_current_wal_lsn(), s.confirmed_flush_lsn)::bigint end,
-           'safe_bytes', s.safe_wal_size, 'recorded', {recorded},
-           'database', case when (select count(distinct d.encoding) from pg_database d
-               where d.datname in (s.database, current_database())) = 2
-             then encode(replace(s.database::text, '\', '\\')::bytea, 'escape') else s.database::text end,
-           'elsewhere', coalesce(s.database <> current_database(), false)) order by s.slot_name), '[]')::text
-         from pg_replication_slots s"
-    );
-    let rows = admin.query("list the slots", Operation::Relay, &statement, &[]).await?;
-    Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
+/// Lists the names that have a row in `postrider.relay`.
+pub(super) async fn recorded_slots(
+    admin: &Admin,
+    what: &str,
+    operation: Operation,
+) -> Result<Vec<String>, Error> {
+    let rows = admin.query(what, operation, include_str!("slot/recorded.sql"), &[]).await?;
+    Ok(rows.iter().map(|row| row.get("slot")).collect())
 }
 
 /// Creates and records the target's slot, or records an existing one if that is safe. Fails with

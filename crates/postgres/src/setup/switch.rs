@@ -8,14 +8,17 @@ use std::time::{Duration, Instant};
 
 use postrider_relay::Lsn;
 use tokio::time::sleep;
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 
 use super::plan::Component;
 use super::polling::{init_command, start_polling};
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
-use crate::preflight::coverage::{Mode, table_array};
+use crate::preflight::coverage::Mode;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::lost_discards;
 use crate::preflight::source_kind::Source;
@@ -44,13 +47,6 @@ const POLL: Duration = Duration::from_millis(20);
 const NOTHING_TO_DECODE: &str = "
 select from pg_logical_slot_peek_binary_changes($1, null, 100000, 'proto_version', '1', 'publication_names', $2)
 having count(*) < 100000 and bool_or(get_byte(data, 0) = ascii('I')) is not true";
-
-/// Lists the tables of publication $2, unless a slot other than $1 could be reading it.
-const UNSHARED_TABLES: &str = "
-select r.prrelid::regclass::text from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
-where p.pubname = $2 and pg_has_role(p.pubowner, 'usage')
-  and not exists (select from pg_replication_slots where database = current_database() and slot_name <> $1)
-  and not exists (select from postrider.relay where publication = $2 and slot <> $1)";
 
 /// Switches a relay that reads the WAL to polling. With `is_slot_lost`, the rows that the slot has missed are copied.
 pub async fn switch_to_polling(
@@ -90,11 +86,11 @@ pub async fn switch_to_polling(
             None => preflight::inspect(admin, target).await?.check_no_gap(target)?,
         }
         unpublish(admin, target).await?;
-        let restore_skipped = save_skipped_ranges(admin, target).await?;
-        let forget = "delete from postrider.relay where slot = $1";
+        let skipped = save_skipped_ranges(admin, target.slot()).await?;
+        let forget = include_str!("polling/delete_record.sql");
         admin.execute(WHAT, Operation::Relay, forget, target.slot()).await?;
         run_step(admin, &start_polling(target, end)).await?;
-        admin.batch(WHAT, Operation::Relay, &restore_skipped).await?;
+        restore_skipped_ranges(admin, skipped).await?;
         if let Some(selection) = selection {
             source::capture_rows(admin, target, &selection).await?;
         }
@@ -156,7 +152,7 @@ async fn hand_over_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin
     // If the publication already had the tables, the slot holds events that polling has delivered.
     let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
     observer.execute(WHAT, Operation::Replicate, advance, slot).await?;
-    let restore_skipped = save_skipped_ranges(admin, target).await?;
+    let skipped = save_skipped_ranges(admin, target.slot()).await?;
     admin.execute(WHAT, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
     let all = target.with_tables(target.tables_with_command());
     for (table, facts) in all.tables().iter().zip(preflight::inspect_catalog(admin, &all).await?.tables) {
@@ -165,20 +161,24 @@ async fn hand_over_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin
         }
     }
     preflight::record_slot(admin, Operation::Relay, target).await?;
-    admin.batch(WHAT, Operation::Relay, &restore_skipped).await?;
+    restore_skipped_ranges(admin, skipped).await?;
     preflight::coverage(admin, target, Mode::Record).await?;
     Ok(preflight::inspect(admin, target).await?.check(target)?)
 }
 
-/// Returns a statement that copies the skipped ranges to the relay's next record, because `find` relies on them. If a
-/// backfill has sent the existing rows, an empty range records that none was skipped.
-async fn save_skipped_ranges(admin: &Admin, target: &RelayTarget) -> Result<String, Error> {
-    let statement = r#"
-        select format('update postrider.relay set skipped = %L where slot = %L', coalesce(skipped,
-          case when existing_rows is not null then '[{"relation": null, "from": 0, "to": 0, "empty": true}]'::jsonb end), slot)
-        from postrider.relay where slot = $1"#;
-    let rows = admin.query(WHAT, Operation::Relay, statement, &[target.slot()]).await?;
-    Ok(rows.first().map(|row| row.get(0)).unwrap_or_default())
+/// Reads the skipped ranges before the relay's record is replaced, because `find` relies on them.
+async fn save_skipped_ranges(admin: &Admin, slot: &str) -> Result<Option<Row>, Error> {
+    Ok(admin.query(WHAT, Operation::Relay, include_str!("polling/read_skipped.sql"), &[slot]).await?.pop())
+}
+
+/// Copies the result of [`save_skipped_ranges`] to the relay's new record.
+async fn restore_skipped_ranges(admin: &Admin, saved: Option<Row>) -> Result<(), Error> {
+    let Some(row) = saved else { return Ok(()) };
+    let statement = include_str!("polling/write_skipped.sql");
+    admin
+        .query_nullable(WHAT, Operation::Relay, statement, &[row.get("slot"), row.get("skipped")])
+        .await
+        .map(drop)
 }
 
 async fn lock_tables(admin: &Admin, target: &RelayTarget, mode: &str) -> Result<(), Error> {
@@ -247,9 +247,9 @@ async fn is_idle_slot_empty(admin: &Admin, target: &RelayTarget, end: Lsn) -> Re
 /// Removes the tables from the publication, so that the slot does not repeat the first polled events. A shared
 /// publication is left alone.
 async fn unpublish(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let rows =
-        admin.query(WHAT, Operation::Relay, UNSHARED_TABLES, &[target.slot(), target.publication()]).await?;
-    let tables: Vec<&str> = rows.iter().map(|row| row.get(0)).collect();
+    let statement = include_str!("polling/unshared_tables.sql");
+    let rows = admin.query(WHAT, Operation::Relay, statement, &[target.slot(), target.publication()]).await?;
+    let tables: Vec<&str> = rows.iter().map(|row| row.get("name")).collect();
     let ours = target.tables_with_command();
     if tables.is_empty() || !tables.iter().all(|name| name.parse().is_ok_and(|name| ours.contains(&name))) {
         return Ok(());
@@ -283,10 +283,11 @@ async fn drop_unused_slot(admin: &Admin, target: &RelayTarget) -> Result<(), Err
 
 /// Fails if the relay reads a table that `target` omits, because the new source would not include it.
 async fn check_all_tables_are_configured(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let statement = format!("select e.value ->> 'table' from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
-         where r.slot = $1 and e.value ->> 'table' <> all ({}) and to_regclass(e.value ->> 'table') is not null", table_array(target));
-    let rows = admin.query(WHAT, Operation::Relay, &statement, &[target.slot()]).await?;
-    let Some(table) = rows.first().map(|row| row.get::<_, &str>(0)) else { return Ok(()) };
+    let statement = include_str!("polling/unlisted_tables.sql");
+    let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
+    let parameters: [Parameter<'_>; 2] = [(&target.slot(), Type::TEXT), (&tables, Type::TEXT_ARRAY)];
+    let rows = admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?;
+    let Some(table) = rows.first().map(|row| row.get::<_, &str>("name")) else { return Ok(()) };
     let what =
         format!("the relay {} reads the table {table}, which outbox.table does not list", target.slot());
     let why = "the source was not switched; run this command with the relay's configuration";
@@ -299,13 +300,10 @@ async fn check_running_relay_can_stream(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<(), Error> {
-    let statement = "
-        select r.rolname::text from postrider.poller p
-        left join pg_stat_activity a on a.pid = p.holder_pid left join pg_roles r on r.oid = a.usesysid
-        where p.slot = $1 and postrider.is_leased(p) and (p.holder_pid is null or not (r.rolreplication or r.rolsuper))";
+    let statement = include_str!("polling/cannot_stream.sql");
     let rows = admin.query(WHAT, Operation::Poll, statement, &[target.slot()]).await?;
     let why = "it could not read the WAL, so the source was not switched";
-    match rows.first().map(|row| row.get::<_, Option<&str>>(0)) {
+    match rows.first().map(|row| row.get::<_, Option<&str>>("role")) {
         Some(None) => {
             let fix = "restart the relay with the server itself in postgres.url";
             let what = "the running relay connects through a pooler";

@@ -1,5 +1,5 @@
--- Reads the rows with one message id. No index starts with the id, so it looks the id up for each consumer and source.
--- $1 consumer, $2 source, $3 message id, $4 whether to include completed rows, $5 limit
+-- Reads up to $5 rows with the message id $3. No index starts with the id, so it is looked up for each consumer and source,
+-- unless $1 names the consumer or $2 the source. Completed rows are included if $4 is true.
 with recursive places (at_consumer, at_source) as (
     (select consumer, source from postrider.inbox where (consumer, source) >= (coalesce($1, ''), coalesce($2, ''))
     order by consumer, source limit 1)

@@ -1,5 +1,5 @@
--- Reads the oldest rows. No index orders the completed ones by their receipt, so it takes those that were completed first.
--- $1 consumer, $2 whether to include completed rows, $3 limit
+-- Reads the $3 oldest rows of the consumer $1, or of all if that is null. Completed rows are included if $2 is true. No
+-- index orders those by their receipt, so it takes the ones that were completed first.
 with recursive consumers (name) as (
     select coalesce($1, (
         select consumer from postrider.inbox where status = 'completed' order by consumer, completed_at limit 1))
@@ -11,7 +11,7 @@ bound as materialized (
     select coalesce((
         select sample.completed_at from consumers, lateral (
             select completed_at from postrider.inbox where consumer = name and status = 'completed'
-            order by completed_at limit 2 * $3 / (select greatest(count(name), 1) from consumers) + 1) sample
+            order by completed_at limit 2 * $3::bigint / (select greatest(count(name), 1) from consumers) + 1) sample
         order by 1 offset greatest($3 - 1, 0) limit 1), 'infinity') as latest)
 select i.consumer, i.source, i.message_id, i.attempts, i.lease_owner, i.outcome, i.last_error,
     case when i.status = 'processing' and i.lease_until <= clock_timestamp() then 'reconcile' else i.status end as status,

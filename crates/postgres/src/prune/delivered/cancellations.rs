@@ -2,14 +2,18 @@
 
 use std::fmt::Write as _;
 
-use crate::connect::admin::Admin;
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::{full_xid, table_array};
+use crate::preflight::coverage::full_xid;
 use crate::prune::outbox::retry_while_locked;
 use crate::source;
 use crate::sql::state::FINAL;
-use crate::sql::state::RowState::{Cancelled, Scheduled};
+use crate::sql::state::RowState::Cancelled;
 use crate::sql::target::{RelayTarget, TableName};
 
 const WHAT: &str = "delete old cancellations and timers";
@@ -36,24 +40,12 @@ const SUPERSEDED: &str = "(select count(*) = 2 from unnest('{f,t}'::boolean[]) k
 const STORED: &str =
     "select from (select state from postrider.quarantine where outbox_id = c.outbox_id::text offset 0) q";
 
-/// Selects a transaction id below which every relay has stored all events and will not read them again. A crash resets
-/// a slot to its saved state, which the server writes whenever `catalog_xmin` moves.
-fn horizon(target: &RelayTarget) -> String {
-    format!(
-        "select coalesce(min(case
-             when r.gap_from is not null or r.existing_sent < r.existing_rows
-               or r.system_identifier <> (select system_identifier::text from pg_control_system()) then 0
-             else least(coalesce(r.confirmed_xid::text::bigint, 0), case when r.source = 'wal' then coalesce({}, 0) end)
-           end), 0) as xid,
-           coalesce(bool_and(r.coverage is not null and not exists (
-             select from jsonb_each(r.coverage -> 'relations') e where e.value ->> 'table' <> all ({}))), false)
-             as lists_all_tables,
-           exists (select from pg_replication_slots where slot_type = 'physical') as has_standbys,
-           has_table_privilege('postrider.quarantine', 'delete') is true as may_delete_events
-         from postrider.relay r left join pg_replication_slots s on s.slot_name = r.slot",
-        full_xid("s.catalog_xmin"),
-        table_array(target)
-    )
+/// Reads how far the relays have come. Call it before a sweep, so that the sweep sees every event that was stored by then.
+async fn horizon(admin: &Admin, target: &RelayTarget) -> Result<Row, Error> {
+    let statement = include_str!("../cancellations/horizon.sql");
+    let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
+    let parameters: [Parameter<'_>; 1] = [(&tables, Type::TEXT_ARRAY)];
+    Ok(admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?.remove(0))
 }
 
 /// Deletes the timers and cancellations that can no longer affect an event.
@@ -79,12 +71,9 @@ pub struct Remaining {
     pub unexamined: u64,
 }
 
-/// Counts the records `c` of a table, and those for which the SQL condition `examined` does not hold.
-async fn remaining(admin: &Admin, table: &str, examined: &str) -> Result<Remaining, Error> {
-    let statement = format!(
-        "select count(*) as records, count(*) filter (where not ({examined})) as unexamined from postrider.{table} c"
-    );
-    let row = &retry_while_locked(admin, WHAT, &statement, &[]).await?[0];
+/// Runs a query for the two numbers of [`Remaining`].
+async fn remaining(admin: &Admin, statement: &str, parameters: &[&str]) -> Result<Remaining, Error> {
+    let row = &retry_while_locked(admin, WHAT, statement, parameters).await?[0];
     let count = |column| row.get::<_, i64>(column).cast_unsigned();
     Ok(Remaining { records: count("records"), unexamined: count("unexamined") })
 }
@@ -95,20 +84,17 @@ pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaini
     if batches.is_empty() {
         return Ok(Remaining::default());
     }
-    // This is read first, so that the statements below see every event that was stored before it.
-    let horizon = &admin.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
-    let passed = format!("{} < {}", full_xid("c.xmin"), horizon.get::<_, i64>("xid"));
-    for batch in batches {
-        let statement = format!(
-            "delete from postrider.timer where ctid = any (array(
-               select c.ctid from postrider.timer c
-               where {batch} and {passed} and (c.due_at > now()) is not true
-                 and not exists ({STORED} where q.state = {Scheduled})
-               for update of c skip locked))"
-        );
-        retry_while_locked(admin, WHAT, &statement, &[]).await?;
+    let xid = horizon(admin, target).await?.get::<_, i64>("xid").to_string();
+    for (first, end) in &batches {
+        retry_while_locked(
+            admin,
+            WHAT,
+            include_str!("../cancellations/delete_timers.sql"),
+            &[&xid, first, end],
+        )
+        .await?;
     }
-    remaining(admin, "timer", &format!("{passed} or (c.due_at > now()) is true")).await
+    remaining(admin, include_str!("../cancellations/count_timers.sql"), &[&xid]).await
 }
 
 /// The part of [`Admin::prune_cancellations`] that deletes cancellations.
@@ -117,8 +103,7 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
     if batches.is_empty() {
         return Ok(Remaining::default());
     }
-    // This is read first, so that the statements below see every event that was stored before it.
-    let horizon = &admin.query(WHAT, Operation::Relay, &horizon(target), &[]).await?[0];
+    let horizon = horizon(admin, target).await?;
     // A replay may have copied rows that were deleted since.
     let is_replaying = "select from postrider.command where verb = 'start_replay' and requested_at > now() - interval '1 day'";
     if !horizon.get::<_, bool>("lists_all_tables")
@@ -148,24 +133,26 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
     }
     source::create_helper_functions(admin, WHAT, &unused).await?;
     for condition in [superseded, unused] {
-        for batch in &batches {
+        for (first, end) in &batches {
+            let batch = format!("c.ctid >= '{first}' and c.ctid < '{end}'");
             let delete =
                 format!("delete from postrider.cancellation c where {batch} and {passed} and {condition}");
             let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
             retry_while_locked(admin, WHAT, &statement, &[]).await?;
         }
     }
-    remaining(admin, "cancellation", &passed).await
+    let count = format!(
+        "select count(*) as records, count(*) filter (where not ({passed})) as unexamined from postrider.cancellation c"
+    );
+    remaining(admin, &count, &[]).await
 }
 
-/// Divides a table into conditions on the location of the row `c`.
-async fn batches(admin: &Admin, table: &str) -> Result<Vec<String>, Error> {
+/// Divides a table into ranges of locations. Each excludes its end.
+async fn batches(admin: &Admin, table: &str) -> Result<Vec<(String, String)>, Error> {
     let pages: i64 =
         admin.query(WHAT, Operation::Relay, PAGES, &[&format!("postrider.{table}")]).await?[0].get(0);
     let firsts = (0..usize::try_from(pages).unwrap_or(0)).step_by(BATCH_PAGES);
-    Ok(firsts
-        .map(|first| format!("c.ctid >= '({first},0)' and c.ctid < '({},0)'", first + BATCH_PAGES))
-        .collect())
+    Ok(firsts.map(|first| (format!("({first},0)"), format!("({},0)", first + BATCH_PAGES))).collect())
 }
 
 /// Extends the deletion of cancellations to the stored events that they have cancelled. An event that an operator has

@@ -1,5 +1,4 @@
--- Counts the completed rows that would be deleted.
--- $1 consumer, $2 age
+-- Counts the completed rows that are older than $2, for the consumer $1 or, if that is null, for all.
 with recursive consumers (name) as (
     select coalesce($1, (
         select consumer from postrider.inbox where status = 'completed' order by consumer, completed_at limit 1))

@@ -1,4 +1,3 @@
--- Counts the failed rows that would be deleted.
--- $1 consumer, $2 age
+-- Counts the failed rows that are older than $2, for the consumer $1 or, if that is null, for all.
 select count(*) as rows from postrider.inbox
-where status = 'failed' and ($1 is null or consumer = $1) and received_at < now() - $2::interval
+where status = 'failed' and ($1::text is null or consumer = $1) and received_at < now() - $2::interval

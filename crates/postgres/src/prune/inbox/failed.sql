@@ -1,9 +1,9 @@
--- Deletes a batch of failed rows.
--- $1 consumer, $2 age, $3 batch, $4 the time that the previous batch has reached
+-- Deletes up to $3 failed rows that are older than $2, for the consumer $1 or, if that is null, for all. $4 is the time
+-- that the previous batch has reached.
 with gone as (
     delete from postrider.inbox where ctid = any (array(
         select ctid from postrider.inbox
-        where status = 'failed' and ($1 is null or consumer = $1)
+        where status = 'failed' and ($1::text is null or consumer = $1)
             and received_at >= coalesce($4::timestamptz, '-infinity') and received_at < now() - $2::interval
         order by received_at limit $3
         for update skip locked))

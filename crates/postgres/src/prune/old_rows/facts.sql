@@ -1,3 +1,5 @@
+-- Reads what determines how the table $2 in the schema $1 is pruned. $3 is its timestamp column, and $4 is the retention
+-- period in seconds.
 select c.relkind = 'p' as is_partitioned,
   (select format_type(coalesce(nullif(t.typbasetype, 0), t.oid), null) from pg_type t where t.oid = a.atttypid) as time_type,
   exists (select from pg_index i join pg_class x on x.oid = i.indexrelid join pg_am m on m.oid = x.relam

@@ -1,0 +1,2 @@
+-- Locks the record of the relay $1.
+select from postrider.relay where slot = $1 for update
