@@ -1,58 +1,43 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
-pub(crate) mod features;
-mod finding;
-mod foreign_logins;
-mod hosts;
-mod message_ids;
-mod polling;
-mod privileges;
+mod database;
 pub(crate) mod rehearsal;
-mod schema;
 mod server_facts;
-mod settings;
-mod standbys;
-mod tables;
-pub(crate) mod takeover;
-mod wal;
-
-pub use foreign_logins::foreign_logins;
-use hosts::check_other_hosts;
-pub use message_ids::check_message_ids;
-use polling::{polling_findings, unattended_triggers};
-use schema::schema_findings;
-use server_facts::server_facts;
+mod slot;
 
 use tokio::time::timeout;
 
+use self::database::{lacks_polling_privilege, polling_findings, schema_findings, unattended_triggers};
+use self::server_facts::{ServerFacts, server_facts};
+use self::slot::{check_other_hosts, standby_settings};
 use crate::connect::admin::Admin;
+use crate::connect::privileges;
 use crate::connect::replication::ReplicationConnection;
-use crate::connect::sqlstate;
+use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
-use crate::error::{Error, Reason};
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{operator, preflight, source};
-pub use features::{check_feature, rehearse_feature};
-pub use finding::{Finding, FindingCode, Severity};
-pub use rehearsal::rehearse_delivery;
-use server_facts::ServerFacts;
-pub use takeover::check_takeover;
+
+pub use database::{check_message_ids, foreign_logins};
+pub use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
+
+const CONNECT: &str = "connect for replication";
 
 /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
 /// table.
 pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
     let facts = server_facts(admin, target, columns).await?;
     let mut findings = facts.check_privileges();
-    let source =
-        match preflight::source_for(admin, crate::connect::sqlstate::Operation::Relay, target.slot()).await {
-            // Only a database with the polling tables requires a privilege here.
-            Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
-            source => source?,
-        };
+    let source = match preflight::source_for(admin, Operation::Relay, target.slot()).await {
+        // Only a database with the polling tables requires a privilege here.
+        Err(Error::Stop(_)) if !findings.is_empty() => Source::Polling,
+        source => source?,
+    };
     let mut is_slot_active = false;
     if source == Source::Wal {
         // The checks below would advise setting up the WAL source.
@@ -80,7 +65,7 @@ pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Re
                 findings.extend(facts.wal(target, &inspection));
                 findings.extend(facts.standbys(admin.version(), target, &inspection));
             }
-            findings.extend(standbys::settings(&inspection));
+            findings.extend(standby_settings(&inspection));
             findings.extend(unattended_triggers(admin, target).await?);
             let mut hosts = check_other_hosts(admin, target.slot()).await;
             hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
@@ -91,7 +76,7 @@ pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Re
         Err(error) => return Err(error),
     }
     if source == Source::Wal {
-        findings.extend(replication(admin, &facts, is_slot_active).await);
+        findings.extend(replication_finding(admin, &facts, is_slot_active).await);
         findings.extend(facts.slot_settings());
         findings.extend(facts.transactions());
     }
@@ -125,16 +110,15 @@ async fn preflight_findings(admin: &Admin, target: &RelayTarget, inspection: &In
     findings
 }
 
-/// Tries a replication connection. Managed servers grant replication in ways that the catalog does not
-/// show. A lack of room is only a warning while a relay is streaming.
-async fn replication(admin: &Admin, facts: &ServerFacts, is_slot_active: bool) -> Option<Finding> {
-    const WHAT: &str = "connect for replication";
-    let connecting = ReplicationConnection::open(admin);
-    let error = match timeout(admin.0.server.connect_timeout, connecting).await {
-        Ok(Ok(_)) => return None,
-        Ok(Err(error)) => error,
-        Err(_) => WireError::connection("no answer in time"),
-    };
+/// Opens and closes a replication connection. Managed servers grant replication in ways that the catalog does not show.
+async fn try_replication(admin: &Admin) -> Result<(), WireError> {
+    let connecting = timeout(admin.0.server.connect_timeout, ReplicationConnection::open(admin));
+    connecting.await.map_err(|_| WireError::connection("no answer in time"))?.map(drop)
+}
+
+/// Explains why a replication connection fails. A lack of room is only a warning while a relay is streaming.
+async fn replication_finding(admin: &Admin, facts: &ServerFacts, is_slot_active: bool) -> Option<Finding> {
+    let error = try_replication(admin).await.err()?;
     let finding = match &error {
         WireError::Server { code, message } if code == "53300" => {
             let severity = if is_slot_active { Severity::Warning } else { Severity::Error };
@@ -146,7 +130,7 @@ async fn replication(admin: &Admin, facts: &ServerFacts, is_slot_active: bool) -
                 let fix = facts.set("max_wal_senders", &(facts.max_wal_senders + 10).max(20).to_string());
                 Finding::warning(FindingCode::NoWalsender, what, why).fixes(fix.into_iter().take(1))
             } else {
-                let what = format!("failed to {WHAT}: {message}");
+                let what = format!("failed to {CONNECT}: {message}");
                 let finding = Finding::warning(
                     FindingCode::Stop(Reason::Login),
                     what,
@@ -156,7 +140,7 @@ async fn replication(admin: &Admin, facts: &ServerFacts, is_slot_active: bool) -
             };
             Finding { severity, ..finding }
         }
-        _ => match sqlstate::replication(WHAT, &error, &admin.0.server) {
+        _ => match sqlstate::replication(CONNECT, &error, &admin.0.server) {
             Error::Stop(problem) if problem.reason == Reason::Rights && !problem.cure.is_empty() => {
                 let cure = vec![cloud::replicate(facts.provider, &quoted(&admin.0.server.user))];
                 Finding { cause: FindingCode::Replication, cure, ..Finding::fatal(*problem) }
@@ -176,4 +160,154 @@ fn no_replication(failed: &str) -> Finding {
     );
     let what = format!("failed to {failed}");
     Finding::error(FindingCode::Replication, what, why)
+}
+
+/// Checks that a standby relay could use PostgreSQL if it became the active one. A relay first uses some privileges and the
+/// replication login when it has the slot or the lease.
+pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let facts = server_facts(admin, target, &[]).await?;
+    if let Some(finding) =
+        facts.check_privileges().into_iter().find(|found| found.severity == Severity::Error)
+    {
+        return Err(FatalProblem::new(Reason::Rights, finding.what, finding.why).fixes(finding.cure).into());
+    }
+    let (server, role) = (&admin.0.server, quoted(&facts.role));
+    if preflight::source(admin, target.slot()).await? == Source::Polling {
+        if lacks_polling_privilege(admin).await? {
+            let what = format!("role {role} lacks a privilege for polling");
+            let why = "the relay keeps its lease and reads its events in the schema postrider";
+            return Err(FatalProblem::new(Reason::Rights, what, why)
+                .fixes(privileges::polling_grants(&role))
+                .into());
+        }
+        return Ok(());
+    }
+    let Err(error) = try_replication(admin).await else { return Ok(()) };
+    // The active relay may be using the last walsender, which it frees when it stops.
+    if matches!(&error, WireError::Server { code, .. } if code == "53300") {
+        let may = "select from pg_roles where rolname = session_user and (rolreplication or rolsuper)";
+        if facts.provider.is_some() || admin.exists(CONNECT, Operation::Relay, may, &[]).await? {
+            return Ok(());
+        }
+    }
+    let fix = cloud::replicate(facts.provider, &quoted(&server.user));
+    Err(sqlstate::replication(CONNECT, &error, server).if_denied(|problem| problem.cure.fill(fix)))
+}
+
+/// One problem or risk, with its fix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// The kind of finding.
+    pub cause: FindingCode,
+    /// How serious it is.
+    pub severity: Severity,
+    /// The object and its state.
+    pub what: String,
+    /// The consequence.
+    pub why: String,
+    /// The fix, as SQL statements or `postrider` commands in order. Empty if there is nothing to run.
+    pub cure: Vec<String>,
+}
+
+impl Finding {
+    fn error(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { cause, severity: Severity::Error, what: what.into(), why: why.into(), cure: Vec::new() }
+    }
+
+    fn warning(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { severity: Severity::Warning, ..Self::error(cause, what, why) }
+    }
+
+    fn note(cause: FindingCode, what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { severity: Severity::Note, ..Self::error(cause, what, why) }
+    }
+
+    /// A problem that stops the relay.
+    fn fatal(problem: FatalProblem) -> Self {
+        Self::error(FindingCode::Stop(problem.reason), problem.what, problem.why).fixes(problem.cure)
+    }
+
+    /// A problem that makes some commands fail, but does not stop the relay.
+    fn nonfatal(problem: FatalProblem) -> Self {
+        Self { severity: Severity::Warning, ..Self::fatal(problem) }
+    }
+
+    /// Appends one step to the fix.
+    fn fix(self, step: impl Into<String>) -> Self {
+        self.fixes([step])
+    }
+
+    /// Appends any number of steps to the fix.
+    fn fixes(mut self, steps: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.cure.extend(steps.into_iter().map(Into::into));
+        self
+    }
+}
+
+/// How serious a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// Information only.
+    Note,
+    /// The relay runs, but is at risk.
+    Warning,
+    /// The relay could not run, or not safely.
+    Error,
+}
+
+/// The kind of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum FindingCode {
+    /// A relay would stop for this reason.
+    Stop(Reason),
+    /// Some rows may be missing from the stream.
+    Gap,
+    /// The role may not replicate.
+    Replication,
+    /// The role lacks a privilege that the relay requires.
+    MissingRight,
+    /// The role lacks a privilege that only cleanup and slot management need.
+    UsefulRight,
+    /// Every walsender is in use.
+    NoWalsender,
+    /// UPDATE or DELETE of outbox rows fails because the table has no replica identity.
+    NoReplicaIdentity,
+    /// Each DELETE of an outbox row writes the whole row to the WAL.
+    FullReplicaIdentity,
+    /// `max_slot_wal_keep_size` has no limit.
+    KeepUnlimited,
+    /// `max_slot_wal_keep_size` covers only a short outage.
+    KeepShort,
+    /// `wal_sender_timeout` is off or too short.
+    SenderTimeout,
+    /// `idle_replication_slot_timeout` is set.
+    IdleTimeout,
+    /// `fsync` or `full_page_writes` is off.
+    NotDurable,
+    /// The server's clock differs from the local one.
+    Clock,
+    /// A transaction has been open for a long time.
+    OpenTransaction,
+    /// A prepared transaction has been pending for a long time.
+    PreparedTransaction,
+    /// The role cannot see other sessions' transactions.
+    HiddenTransactions,
+    /// The slot can stream commits that no standby has received.
+    AheadOfStandbys,
+    /// The slot is not synchronized to standbys.
+    NotOnStandbys,
+    /// A slot in `synchronized_standby_slots` has no standby, which blocks the stream.
+    BlockedByStandby,
+    /// `synchronous_standby_names` matches the relay.
+    RelayIsSynchronous,
+    /// Another host of the connection string is a primary too.
+    TwoPrimaries,
+    /// Another host of the connection string has no usable copy of the slot.
+    StandbySlot,
+    /// More than half of the WAL that the slot may keep is used.
+    SlotFilling,
+    /// The slot retains more WAL than `max_slot_wal_keep_size`.
+    SlotOverLimit,
+    /// Events of different outbox tables can get the same message id.
+    MessageIdCollision,
 }

@@ -1,40 +1,97 @@
-//! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`, and test events.
+//! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`.
+//!
+//! This file has the spellings of ids and aggregates that those commands share, and two operations that belong to none of
+//! them: the test event, and the check of the publication for `doctor --fix`.
 
-pub(crate) mod canary;
 pub mod deferred;
 pub(crate) mod erase;
 pub(crate) mod events;
 pub(crate) mod filter;
 pub(crate) mod find;
 pub(crate) mod inbox_rows;
-pub(crate) mod payload;
-mod publication;
 pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;
-pub(crate) mod retire;
 pub(crate) mod scheduled;
-pub(crate) mod skipped;
-mod spellings;
 pub(crate) mod stored_events;
 pub(crate) mod table_sample;
 
-pub use canary::emit_canary;
+use postrider_relay::AggregateKey;
+
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::relay_row::COMMITS_LOCALLY;
+use crate::sql::quote::quoted;
+use crate::sql::target::{RelayTarget, TableName};
+
 pub use erase::{erase_rows, erase_stored, has_passed, relay_ends};
-pub use events::{outbox_rows_by_id, resolve_time};
+pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::{find_events, has_stored_events};
 pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};
-pub use payload::{payload, payloads};
-pub use publication::exclusive_publication;
 pub use quarantine_view::{parked_events, parked_message, parked_positions, parked_totals, undelivered};
 pub use replay::control::{
     cancel_replay, finish_replay, has_active_relay, has_waiting_replay_rows, replay_progress, start_replay,
     unsent_replay_rows,
 };
-pub(crate) use replay::{filter_replay, plan_replay, replay, replays_parked};
 pub use replay::{parked_replay_rows, plan_replay_of, submit_replay_rows};
 pub use requests::{check_relay_reads_requests, event_results, request_progress, result_counts, submit};
 pub use scheduled::sample_pending;
 pub use scheduled::{scheduled_events, scheduled_positions, send_scheduled};
 pub use stored_events::{retried_positions, stored_events_at};
 pub use table_sample::{describe_table, read_last_rows, read_recent_rows};
+
+/// Commits the test event as a logical decoding message, which needs no table and no table privileges. The commit does
+/// not wait for a synchronous standby.
+pub async fn emit_canary(admin: &Admin, prefix: &str, content: &str) -> Result<(), Error> {
+    let statement = format!("select pg_logical_emit_message(true, $1, $2)::text where {COMMITS_LOCALLY}");
+    admin.query("commit a test event", Operation::Relay, &statement, &[prefix, content]).await.map(drop)
+}
+
+/// Lists the tables that publication $1 names outside the schema `postrider`.
+const OTHER_TABLES: &str = "
+select n.nspname::text, c.relname::text
+from pg_publication p
+join pg_publication_rel r on r.prpubid = p.oid
+join pg_class c on c.oid = r.prrelid
+join pg_namespace n on n.oid = c.relnamespace
+where p.pubname = $1 and n.nspname <> 'postrider'";
+
+/// Returns the quoted name of the target's publication if it contains only the outbox tables and Postrider's
+/// own. `doctor --fix` alters no other publication, because that probably has other subscribers.
+pub async fn exclusive_publication(admin: &Admin, target: &RelayTarget) -> Result<Option<String>, Error> {
+    let (what, name) = ("inspect the publication", target.publication());
+    let by_schema = match admin.version() {
+        ..15 => "false",
+        _ => "oid in (select pnpubid from pg_publication_namespace)",
+    };
+    let open_ended =
+        format!("select from pg_publication where pubname = $1 and (puballtables or {by_schema})");
+    if admin.exists(what, Operation::Relay, &open_ended, &[name]).await? {
+        return Ok(None);
+    }
+    let rows = admin.query(what, Operation::Relay, OTHER_TABLES, &[name]).await?;
+    let mut tables =
+        rows.iter().map(|row| TableName { schema: row.get("nspname"), table: row.get("relname") });
+    Ok(tables.all(|table| target.tables().contains(&table)).then(|| quoted(name)))
+}
+
+/// The form in which PostgreSQL prints the UUID, if `text` is one.
+fn canonical_uuid(text: &str) -> Option<String> {
+    let digits = text.replace(['{', '-', '}'], "").to_ascii_lowercase();
+    let is_uuid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_uuid.then(|| [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-"))
+}
+
+/// The ids as they were given, and those that are UUIDs also as PostgreSQL prints them.
+fn id_spellings(ids: &[String]) -> Vec<String> {
+    ids.iter().cloned().chain(ids.iter().filter_map(|id| canonical_uuid(id))).collect()
+}
+
+/// Each name under which the events of these aggregates can be stored.
+fn aggregate_spellings(keys: &[AggregateKey]) -> impl Iterator<Item = AggregateKey> {
+    keys.iter().flat_map(AggregateKey::readings).flat_map(|key| {
+        let (kind, id) = key.parts();
+        canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
+    })
+}

@@ -1,15 +1,19 @@
-//! The query for facts that only `doctor` needs. It reads only the catalogs, so it requires no privileges.
+//! The facts that only `doctor` needs, and the findings about privileges, outbox tables and settings that follow from them.
+//!
+//! The query reads only the catalogs, so it requires no privileges.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Deserialize;
 
+use super::{Finding, FindingCode, Severity};
 use crate::connect::admin::Admin;
 use crate::connect::privileges::{self, TablePrivilege};
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
-use crate::preflight::cloud::{PROVIDER, Provider};
-use crate::sql::quote::text_array;
+use crate::error::{Error, Reason};
+use crate::preflight::cloud::{self, PROVIDER, Provider};
+use crate::sql::quote::{comma_list, quoted, text_array};
+use crate::sql::schema;
 use crate::sql::target::{RelayTarget, TableName};
 
 /// The result of the query.
@@ -18,32 +22,32 @@ pub(super) struct ServerFacts {
     pub(super) role: String,
     pub(super) provider: Option<Provider>,
     /// None if there is no schema `postrider`.
-    pub(super) has_schema_usage: Option<bool>,
-    pub(super) missing_privileges: Vec<TablePrivilege>,
+    has_schema_usage: Option<bool>,
+    missing_privileges: Vec<TablePrivilege>,
     /// Tables in the schema `postrider` on which row-level security applies to the role.
-    pub(super) row_security_tables: Vec<String>,
+    row_security_tables: Vec<String>,
     /// The role may see other users' transactions (`pg_read_all_stats`).
     pub(super) sees_transactions: bool,
     pub(super) max_slot_wal_keep_mb: i64,
     pub(super) max_wal_senders: i64,
-    pub(super) wal_sender_timeout_ms: i64,
+    wal_sender_timeout_ms: i64,
     pub(super) synchronous_standby_names: String,
     pub(super) synchronized_standby_slots: Option<String>,
-    pub(super) idle_slot_timeout: Option<String>,
+    idle_slot_timeout: Option<String>,
     pub(super) standby_slots: Vec<String>,
-    pub(super) fsync: bool,
-    pub(super) full_page_writes: bool,
+    fsync: bool,
+    full_page_writes: bool,
     /// WAL written since the server's last checkpoint began.
     pub(super) wal_bytes_since_checkpoint: i64,
     pub(super) seconds_since_checkpoint: i64,
     pub(super) open_transactions: Vec<OpenTransaction>,
     pub(super) prepared_transactions: Vec<PreparedTransaction>,
-    pub(super) missing_columns: Vec<MissingColumn>,
-    pub(super) replica_identities: Vec<ReplicaIdentity>,
+    missing_columns: Vec<MissingColumn>,
+    replica_identities: Vec<ReplicaIdentity>,
     clock_us: i64,
     /// A lower bound for the difference between the server's clock and the local one.
     #[serde(skip)]
-    pub(super) skew: Option<Skew>,
+    skew: Option<Skew>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,33 +66,36 @@ pub(super) struct PreparedTransaction {
 }
 
 #[derive(Debug, Deserialize)]
-pub(super) struct MissingColumn {
-    pub(super) schema: String,
-    pub(super) table: String,
-    pub(super) column: String,
+struct MissingColumn {
+    schema: String,
+    table: String,
+    column: String,
 }
 
 /// The replica identity of an outbox table.
 #[derive(Debug, Deserialize)]
-pub(super) struct ReplicaIdentity {
+struct ReplicaIdentity {
     schema: String,
     table: String,
     /// REPLICA IDENTITY FULL.
-    pub(super) full: bool,
+    full: bool,
     /// Whether the table has a usable replica identity.
-    pub(super) usable: bool,
+    usable: bool,
     /// Publications that send updates or deletes of the table.
-    pub(super) publications: Vec<String>,
+    publications: Vec<String>,
 }
 
+/// Smaller clock differences are not worth reporting.
+const SKEW_MIN: Duration = Duration::from_secs(5);
+
 impl ReplicaIdentity {
-    pub(super) fn table(&self) -> TableName {
+    fn table(&self) -> TableName {
         TableName { schema: self.schema.clone(), table: self.table.clone() }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Skew {
+enum Skew {
     Ahead(Duration),
     Behind(Duration),
 }
@@ -184,6 +191,148 @@ select jsonb_build_object(
           where t.pubname = p.pubname and t.schemaname = o.schema and t.tablename = o.name))))
     from outbox o), '[]'))::text"
     )
+}
+
+impl ServerFacts {
+    /// Reports the privileges that the role lacks in the schema `postrider`.
+    pub(super) fn check_privileges(&self) -> Vec<Finding> {
+        let role = quoted(&self.role);
+        if self.has_schema_usage == Some(false) {
+            let what = format!("role {role} may not use the schema postrider");
+            let why = "the relay stores its slot's identity and undeliverable events there";
+            let fix = privileges::usage(&role);
+            return vec![Finding::error(FindingCode::MissingRight, what, why).fix(fix)];
+        }
+        let mut findings = Vec::new();
+        if !self.row_security_tables.is_empty() {
+            let what = format!(
+                "row-level security applies to role {role} on {}",
+                self.row_security_tables.join(", ")
+            );
+            let why = "the relay refuses to read its own tables while a policy could hide rows; \
+                alternatively, a superuser can run `alter role … bypassrls`";
+            let fixes = self.row_security_tables.iter().map(|table| privileges::disable_row_security(table));
+            findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(fixes));
+        }
+        let (needed, optional): (Vec<_>, Vec<_>) =
+            self.missing_privileges.iter().partition(|privilege| privilege.is_needed());
+        if !needed.is_empty() {
+            let why = "the relay stores its slot's identity and undeliverable events there";
+            let found = lacking(FindingCode::MissingRight, &role, &needed, why);
+            findings.push(Finding { severity: Severity::Error, ..found });
+        }
+        if !optional.is_empty() {
+            let why = "finished rows are kept forever instead of for quarantine.retention_days, and the \
+                role cannot create or drop a slot";
+            findings.push(lacking(FindingCode::UsefulRight, &role, &optional, why));
+        }
+        findings
+    }
+
+    /// Reports the missing columns and the replica identities of the outbox tables.
+    pub(super) fn tables(&self, target: &RelayTarget) -> Vec<Finding> {
+        let missing = self.missing_columns.iter().map(|missing| without_column(target, missing));
+        missing.chain(self.identities()).collect()
+    }
+
+    /// Publishing an UPDATE or DELETE requires a replica identity (PostgreSQL manual, "Publication").
+    fn identities(&self) -> impl Iterator<Item = Finding> {
+        self.replica_identities.iter().filter_map(|identity| {
+            let table = identity.table();
+            if !identity.usable && !identity.publications.is_empty() {
+                let names = comma_list(identity.publications.iter().map(|name| quoted(name)));
+                let what = format!("the table {table} has no replica identity, and {names} requires one");
+                let why = "an UPDATE or DELETE of its rows fails; add a primary key, or use the whole row as \
+                    the identity (on each partition too), which writes more WAL";
+                // Narrowing the publications would also help, but their subscribers may need those changes.
+                let fix = format!("alter table {table} replica identity full");
+                return Some(Finding::warning(FindingCode::NoReplicaIdentity, what, why).fix(fix));
+            }
+            (identity.full && identity.publications.is_empty()).then(|| {
+                let what = format!("the table {table} has REPLICA IDENTITY FULL, which no publication needs");
+                let why = "each UPDATE or DELETE writes the whole old row to the WAL, payload included";
+                let fix = format!("alter table {table} replica identity default");
+                Finding::note(FindingCode::FullReplicaIdentity, what, why).fix(fix)
+            })
+        })
+    }
+
+    /// Reports the server's durability settings and its clock.
+    pub(super) fn settings(&self) -> Vec<Finding> {
+        self.durability().into_iter().chain(self.clock()).collect()
+    }
+
+    pub(super) fn slot_settings(&self) -> Vec<Finding> {
+        self.sender_timeout().into_iter().chain(self.idle_timeout()).collect()
+    }
+
+    /// The steps that change a setting without a restart.
+    pub(super) fn set(&self, name: &str, value: &str) -> Vec<String> {
+        cloud::set(self.provider, name, value)
+    }
+
+    fn sender_timeout(&self) -> Option<Finding> {
+        let (what, why) = match self.wal_sender_timeout_ms {
+            0 => (
+                "wal_sender_timeout is off".to_owned(),
+                "if a relay's host is lost, no standby can take over its slot until the TCP connection \
+                 times out",
+            ),
+            short @ 1..2000 => (
+                format!("wal_sender_timeout is {short} ms"),
+                "a brief pause of the relay's host ends its replication session",
+            ),
+            _ => return None,
+        };
+        let fixes = self.set("wal_sender_timeout", "'60s'");
+        Some(Finding::warning(FindingCode::SenderTimeout, what, why).fixes(fixes))
+    }
+
+    fn durability(&self) -> Option<Finding> {
+        let settings = [("fsync", self.fsync), ("full_page_writes", self.full_page_writes)];
+        let off: Vec<&str> = settings.iter().filter(|(_, on)| !on).map(|(name, _)| *name).collect();
+        (!off.is_empty()).then(|| {
+            let why = "a crash of the host may lose or damage what was committed, and the slot with it";
+            let fixes = off.iter().flat_map(|name| self.set(name, "on"));
+            let what = format!("{} is off", off.join(" and "));
+            Finding::warning(FindingCode::NotDurable, what, why).fixes(fixes)
+        })
+    }
+
+    fn idle_timeout(&self) -> Option<Finding> {
+        let timeout = self.idle_slot_timeout.as_deref().filter(|timeout| *timeout != "0")?;
+        let what = format!("idle_replication_slot_timeout is {timeout}");
+        let why = "the slot is invalidated if no relay reads it for that long";
+        let fixes = self.set("idle_replication_slot_timeout", "0");
+        Some(Finding::warning(FindingCode::IdleTimeout, what, why).fixes(fixes))
+    }
+
+    fn clock(&self) -> Option<Finding> {
+        let (by, how) = match self.skew? {
+            Skew::Ahead(by) => (by, "ahead of"),
+            Skew::Behind(by) => (by, "behind"),
+        };
+        (by >= SKEW_MIN).then(|| {
+            let what = format!("the server's clock is {} s {how} this machine's", by.as_secs());
+            let why = "reported ages and delays are off by that amount; synchronize both clocks with a \
+                time server";
+            Finding::warning(FindingCode::Clock, what, why)
+        })
+    }
+}
+
+fn lacking(cause: FindingCode, role: &str, missing: &[&TablePrivilege], why: &str) -> Finding {
+    let what = format!("role {role} lacks {}", comma_list(missing));
+    Finding::warning(cause, what, why).fixes(privileges::grants_of(missing, role))
+}
+
+fn without_column(target: &RelayTarget, missing: &MissingColumn) -> Finding {
+    let MissingColumn { schema, table, column } = missing;
+    let table = TableName { schema: schema.clone(), table: table.clone() };
+    let what = format!("the table {table} has no column {column}");
+    let why = "its rows cannot be mapped to messages and will be quarantined";
+    let fixes = schema::add_column(target, &table, column);
+    Finding::error(FindingCode::Stop(Reason::MissingColumn), what, why).fixes(fixes)
 }
 
 #[cfg(test)]

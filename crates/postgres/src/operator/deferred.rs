@@ -1,7 +1,5 @@
 //! Queries behind `postrider inbox` for deferred messages. The rules are in `sql/inbox_deferred.sql`.
 
-mod aggregate_name;
-
 use std::ops::RangeInclusive;
 
 use postrider_relay::AggregateKey;
@@ -9,12 +7,12 @@ use serde::Serialize;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::inbox_rows::InboxRow;
+use super::quarantine_view::SCAN_TIMEOUT;
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::operator::inbox_rows::InboxRow;
-use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::sql::quote::quoted;
 
 /// How many messages are in memory at a time while a command works through a selection.
@@ -134,11 +132,15 @@ pub enum Retried {
     Missing,
 }
 
+/// Returns a row unless the table of deferred messages is missing or has no pages. It needs no privilege.
+const MAY_EXIST: &str = "
+select from pg_class c join pg_namespace n on n.oid = c.relnamespace
+where n.nspname = 'postrider' and c.relname = 'inbox_deferred' and pg_relation_size(c.oid) > 0";
+
 /// Whether any message may be deferred. If not, the other functions find none without needing a privilege, so the
 /// roles of an inbox that defers nothing need no further grants.
 async fn may_exist(admin: &Admin) -> Result<bool, Error> {
-    let statement = include_str!("deferred/may_exist.sql");
-    admin.exists("look for deferred messages", Operation::ReadInbox, statement, &[]).await
+    admin.exists("look for deferred messages", Operation::ReadInbox, MAY_EXIST, &[]).await
 }
 
 /// Counts the selected messages.
@@ -236,7 +238,7 @@ async fn select(
     if !may_exist(admin).await? {
         return Ok(Vec::new());
     }
-    let aggregates: Vec<String> = selection.aggregates.iter().flat_map(aggregate_name::stored).collect();
+    let aggregates: Vec<String> = selection.aggregates.iter().flat_map(stored_names).collect();
     let mut parameters: Vec<Parameter<'_>> = vec![
         (&selection.consumer, Type::TEXT),
         (&selection.source, Type::TEXT),
@@ -280,7 +282,7 @@ fn with_grant(error: Error, admin: &Admin, verb: &str, privilege: &str) -> Error
 }
 
 fn aggregate(row: &Row) -> Option<String> {
-    row.get::<_, Option<&str>>("aggregate").map(aggregate_name::spelled)
+    row.get::<_, Option<&str>>("aggregate").map(spelled_name)
 }
 
 fn message(row: &Row) -> Message {
@@ -307,5 +309,57 @@ fn message(row: &Row) -> Message {
         bytes: row.get("bytes"),
         can_be_retried: row.get("can_be_retried"),
         is_follower: row.get("is_follower"),
+    }
+}
+
+/// All names in the inbox that the commands spell like this aggregate, as `TYPE/ID`.
+///
+/// The libraries put a backslash before each slash and backslash of the type. A caller in SQL may use any name.
+fn stored_names(aggregate: &AggregateKey) -> Vec<String> {
+    let escaped = |reading: &AggregateKey| {
+        let (kind, id) = reading.parts();
+        format!("{}/{id}", kind.replace('\\', r"\\").replace('/', r"\/"))
+    };
+    let (kind, id) = aggregate.parts();
+    let verbatim = Some(format!("{kind}/{id}")).filter(|text| spelled_name(text) == *text);
+    aggregate.readings().iter().map(escaped).chain(verbatim).collect()
+}
+
+/// Removes the escapes from a name. A name that no library would have built is returned unchanged.
+fn spelled_name(name: &str) -> String {
+    let mut kind = String::new();
+    let mut rest = name.chars();
+    while let Some(character) = rest.next() {
+        match character {
+            '/' => return format!("{kind}/{}", rest.as_str()),
+            '\\' => match rest.next() {
+                Some(escaped @ ('\\' | '/')) => kind.push(escaped),
+                _ => break,
+            },
+            _ => kind.push(character),
+        }
+    }
+    name.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_selected_by_its_spelling() {
+        for (name, spelling) in [
+            ("order/42", "order/42"),
+            ("shop/order/42", "shop/order/42"),
+            (r"shop\/order/42", "shop/order/42"),
+            (r"App\\Order/a\\b", r"App\Order/a\\b"),
+            (r"App\Order/42", r"App\Order/42"),
+            (r"a\/b", r"a\/b"),
+        ] {
+            assert_eq!(spelled_name(name), spelling);
+            let selected = stored_names(&spelling.parse().expect("an aggregate"));
+            assert!(selected.iter().any(|other| other == name), "{name}: {selected:?}");
+            assert!(selected.iter().all(|other| spelled_name(other) == spelling), "{name}: {selected:?}");
+        }
     }
 }

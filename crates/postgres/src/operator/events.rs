@@ -1,17 +1,17 @@
-//! Selects events by id, aggregate, type and time, in the outbox tables and in `postrider.quarantine`.
+//! Selects events by id, aggregate, type and time, in the outbox tables and in `postrider.quarantine`, and looks up their
+//! payloads. The outbox is read with the operator's own privileges.
 
 use postrider_relay::{AggregateKey, Columns, Frame, Role};
 
+use super::canonical_uuid;
+use super::quarantine_view::SCAN_TIMEOUT;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::operator::replay::with_select_grants;
-use crate::operator::spellings::canonical_uuid;
 use crate::source;
 use crate::source::backfill::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source::backfill::{frames, order};
-use crate::sql::quote::{comma_list, literal};
+use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// An event must match every criterion that is set, and any one value of a list.
@@ -255,6 +255,55 @@ pub(crate) fn unix_us(time: &str) -> String {
         "(select (extract(epoch from t) * 1000000)::bigint from (select ({time})::timestamptz) given (t)
           where t between '0001-01-01' and '9999-12-31')"
     )
+}
+
+/// The outbox tables in which payloads are looked up.
+#[derive(Clone, Debug)]
+pub struct Payloads(Vec<Outbox>);
+
+/// Describes the outbox tables and checks that the role can read them.
+pub async fn payloads(admin: &Admin, target: &RelayTarget, columns: &Columns) -> Result<Payloads, Error> {
+    let outboxes = source::outboxes(admin, target, columns).await?;
+    for outbox in &outboxes {
+        let probe = format!("select o from {} o limit 0", outbox.from());
+        let result = admin.query("read the outbox", Operation::Operate, &probe, &[]).await;
+        result.map_err(|error| with_select_grants(admin, error, &outboxes))?;
+    }
+    Ok(Payloads(outboxes))
+}
+
+/// Returns the payload of the event with this id: `bytea` unchanged, and other types as UTF-8 text. The
+/// outer `None` means that no table has the row. The id column should be indexed.
+pub async fn payload(admin: &Admin, payloads: &Payloads, id: &str) -> Result<Option<Option<Vec<u8>>>, Error> {
+    for outbox in &payloads.0 {
+        let columns = outbox.column(Role::Id).zip(outbox.payload(admin.0.encoding));
+        let Some((id_column, payload)) = columns else { continue };
+        // An untyped literal takes the column's type, so the column's index applies.
+        let statement =
+            format!("select {payload} from {} o where {id_column} = {}", outbox.from(), literal(id));
+        match admin.query("read a payload", Operation::Operate, &statement, &[]).await {
+            Ok(rows) if rows.is_empty() => {}
+            Ok(rows) => return Ok(Some(rows[0].get(0))),
+            // An id that is invalid for the column's type matches no row.
+            Err(error) if error.is_about_a_value() => {}
+            Err(error) => return Err(with_select_grants(admin, error, &payloads.0)),
+        }
+    }
+    Ok(None)
+}
+
+/// Adds the SELECT grants for the outbox tables to a privilege error.
+pub(super) fn with_select_grants(admin: &Admin, error: Error, outboxes: &[Outbox]) -> Error {
+    let names: Vec<&str> = outboxes
+        .iter()
+        .flat_map(|outbox| [outbox.name.schema.as_str(), outbox.name.table.as_str()])
+        .collect();
+    error.if_denied_on(&names, |problem| {
+        let role = quoted(&admin.0.server.user);
+        problem.why = format!("role {role} may not read the outbox");
+        let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
+        problem.cure = outboxes.iter().map(grant).collect();
+    })
 }
 
 #[cfg(test)]

@@ -5,39 +5,32 @@
 //! the copy of the payload exists only in the WAL or in `postrider.captured`.
 
 pub(crate) mod control;
-pub(crate) mod location;
-pub(crate) mod plan;
 
-use postrider_relay::{AggregateKey, Columns, Lsn, Role, RowFilter};
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use postrider_relay::{Columns, Lsn, Role, RowFilter};
+use tokio::sync::Mutex;
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use self::location::{RowLocation, from_locations, query_locations};
-use self::plan::ReplayPlan;
+use super::events::{EventFilter, searchable_outboxes, with_select_grants};
+use super::quarantine_view::SCAN_TIMEOUT;
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::operator::events::{EventFilter, searchable_outboxes};
-use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::CANCELLED;
+use crate::source;
+use crate::source::backfill::order;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::quote::{comma_list, literal, quoted};
-use crate::sql::state::RowState::Scheduled;
+use crate::source::backfill::records::Records;
+use crate::sql::quote::{comma_list, literal};
+use crate::sql::state::IS_DECISION;
+use crate::sql::state::RowState::{Cancelled, Discarded, Scheduled};
 use crate::sql::target::{RelayTarget, TableName};
-
-/// Selects events to replay. An event must match every criterion that is set, and any one value of a list.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Replay {
-    /// Event ids.
-    pub ids: Vec<String>,
-    /// Aggregates.
-    pub aggregates: Vec<AggregateKey>,
-    /// The earliest event time (inclusive), in any format that PostgreSQL accepts.
-    pub since: Option<String>,
-    /// The latest event time (exclusive).
-    pub until: Option<String>,
-}
 
 /// Where a replay sends its events.
 #[derive(Clone, Copy, Debug)]
@@ -50,19 +43,12 @@ pub enum ReplayTo<'a> {
     Queue(&'a str),
 }
 
-/// Finds the matching rows that are currently in the outbox tables.
-pub(crate) async fn plan_replay(
-    admin: &Admin,
-    target: &RelayTarget,
-    columns: &Columns,
-    replay: &Replay,
-) -> Result<ReplayPlan, Error> {
-    let Replay { ids, aggregates, since, until } = replay.clone();
-    plan_replay_of(admin, target, columns, &EventFilter { ids, aggregates, types: Vec::new(), since, until })
-        .await
-}
+const WHAT: &str = "look for the events";
 
-/// Like [`plan_replay()`], with all criteria.
+/// The number of rows that are fetched at once, and the most that one transaction submits.
+const PAGE_ROWS: usize = 500;
+
+/// Finds the matching rows that are currently in the outbox tables.
 pub async fn plan_replay_of(
     admin: &Admin,
     target: &RelayTarget,
@@ -79,52 +65,8 @@ pub async fn plan_replay_of(
     ReplayPlan::read(admin, outboxes, |outbox| filter.condition(outbox, columns)).await
 }
 
-/// Removes the rows that `filter` rejects from the plan, and returns their number.
-pub(crate) async fn filter_replay(
-    admin: &Admin,
-    plan: &mut ReplayPlan,
-    filter: &RowFilter,
-) -> Result<usize, Error> {
-    plan.apply_filter(admin, filter, &mut |_| {}).await
-}
-
-/// Adds the SELECT grants for the outbox tables to a privilege error.
-pub(crate) fn with_select_grants(admin: &Admin, error: Error, outboxes: &[Outbox]) -> Error {
-    let names: Vec<&str> = outboxes
-        .iter()
-        .flat_map(|outbox| [outbox.name.schema.as_str(), outbox.name.table.as_str()])
-        .collect();
-    error.if_denied_on(&names, |problem| {
-        let role = quoted(&admin.0.server.user);
-        problem.why = format!("role {role} may not read the outbox");
-        let grant = |outbox: &Outbox| format!("grant select on {} to {role}", outbox.name);
-        problem.cure = outboxes.iter().map(grant).collect();
-    })
-}
-
-/// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
-/// submitted.
-///
-/// Returns the number of rows that still existed, and a WAL position that the slot passes once all of
-/// them are delivered or quarantined.
-pub(crate) async fn replay(
-    admin: &Admin,
-    target: &RelayTarget,
-    plan: &ReplayPlan,
-    exchange: Option<&str>,
-    on_progress: &mut (dyn FnMut(u64) + Send),
-) -> Result<(u64, Lsn), Error> {
-    let to = exchange.map_or(ReplayTo::OwnRoute, ReplayTo::Exchange);
-    let mut submitted = 0;
-    for number in 0..plan.pages() {
-        submitted += submit_replay_rows(admin, target, plan, &plan.page(number).await?, to, None).await?;
-        on_progress(submitted);
-    }
-    Ok((submitted, preflight::source_end(admin, target.slot()).await?))
-}
-
 /// Submits some rows of the plan in one transaction, and returns the number that still existed. `id` comes from
-/// [`start_replay()`].
+/// [`control::start_replay`].
 pub async fn submit_replay_rows(
     admin: &Admin,
     target: &RelayTarget,
@@ -134,7 +76,7 @@ pub async fn submit_replay_rows(
     id: Option<i64>,
 ) -> Result<u64, Error> {
     let what = "submit the replay requests";
-    let statement = insert(target, plan, to, id);
+    let statement = insert_statement(target, plan, to, id);
     admin.begin(what).await?;
     let inserted = query_locations(admin, what, &statement, rows).await?;
     let ids: Vec<i64> = inserted.iter().map(|row| row.get("id")).collect();
@@ -144,12 +86,8 @@ pub async fn submit_replay_rows(
     Ok(ids.len() as u64)
 }
 
-/// Counts the replayed events that were quarantined at or after this position.
-pub(crate) async fn replays_parked(admin: &Admin, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
-    Ok(parked_replay_rows(admin, target, since, None).await?.iter().map(|(_, events)| events).sum())
-}
-
-/// Like [`replays_parked()`], but for each reason, and only for one replay if its id is known.
+/// Counts by reason the replayed events that were quarantined at or after this position. If the id of a replay is known,
+/// only its events count.
 pub async fn parked_replay_rows(
     admin: &Admin,
     target: &RelayTarget,
@@ -168,7 +106,7 @@ pub async fn parked_replay_rows(
 }
 
 /// Builds the INSERT of the requests, for [`query_locations`].
-fn insert(target: &RelayTarget, plan: &ReplayPlan, to: ReplayTo<'_>, id: Option<i64>) -> String {
+fn insert_statement(target: &RelayTarget, plan: &ReplayPlan, to: ReplayTo<'_>, id: Option<i64>) -> String {
     let id = id.map_or_else(String::new, |id| format!("'id', {id},"));
     let destination = match to {
         ReplayTo::OwnRoute => "'exchange', null".to_owned(),
@@ -221,4 +159,299 @@ fn has_fired(target: &RelayTarget, outbox: &Outbox) -> Option<String> {
              offset 0) q)
          else false end"
     ))
+}
+
+/// The locations of the rows that a [`Replay`](crate::Replay) selects, in sending order. It keeps a connection open.
+///
+/// The rows are sorted once and kept in a cursor, so this process has only one page of them in memory. The cursor outlives
+/// its transaction, and therefore holds neither a snapshot nor a lock.
+#[derive(Clone, Default)]
+pub struct ReplayPlan {
+    outboxes: Vec<Outbox>,
+    schema: SchemaLevel,
+    /// The connection that has the cursor. Each use sets the cursor's position first, so a panic cannot leave it invalid.
+    cursor: Option<Arc<AssertUnwindSafe<Mutex<Admin>>>>,
+    /// For each row of the cursor, whether it is left out.
+    is_removed: Vec<bool>,
+    len: usize,
+    is_order_approximate: bool,
+}
+
+impl ReplayPlan {
+    /// Selects the rows `o` of `outboxes` that meet an SQL condition.
+    async fn read(
+        admin: &Admin,
+        outboxes: Vec<Outbox>,
+        condition: impl Fn(&Outbox) -> String,
+    ) -> Result<Self, Error> {
+        let table = |outbox: &Outbox| {
+            format!(
+                "select e.number, (select count(*) from e) as rows, (select bool_or(approximate) from e) as approximate, {}
+                 from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
+                RowLocation::columns(outbox),
+                outbox.from(),
+                outbox.oid
+            )
+        };
+        let (schema, holder) = (SchemaLevel::read(admin).await?, admin.second_connection().await?);
+        let client = &holder.0.client;
+        // A pooler keeps the session for this client only while a transaction is open.
+        let statements = format!(
+            "set local cursor_tuple_fraction = 1;
+             declare replay_plan scroll cursor with hold for with e as materialized ({}) {} order by 1;
+             commit; {}",
+            order::by_due_time(&outboxes, condition),
+            outboxes.iter().map(table).collect::<Vec<_>>().join(" union all "),
+            if client.pooled { client.begin_sql() } else { String::new() }
+        );
+        holder.begin(WHAT).await?;
+        source::create_helper_functions(&holder, WHAT, &statements).await?;
+        let declared =
+            holder.with_timeout(WHAT, Operation::Operate, SCAN_TIMEOUT, client.batch_execute(&statements));
+        declared.await.map_err(|error| with_select_grants(admin, error, &outboxes))?;
+        let first = holder.query(WHAT, Operation::Operate, "fetch from replay_plan", &[]).await?.pop();
+        let len =
+            first.as_ref().map_or(0, |row| usize::try_from(row.get::<_, i64>("rows")).unwrap_or_default());
+        Ok(Self {
+            outboxes,
+            schema,
+            cursor: Some(Arc::new(AssertUnwindSafe(Mutex::new(holder)))),
+            is_removed: vec![false; len],
+            len,
+            is_order_approximate: first.is_some_and(|row| row.get("approximate")),
+        })
+    }
+
+    /// The number of selected events.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether the table lacks the evidence to send some aggregate's events in commit order.
+    pub fn is_order_approximate(&self) -> bool {
+        self.is_order_approximate
+    }
+
+    /// Whether no event was selected.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The number of pages. A page can be empty.
+    #[doc(hidden)]
+    pub fn pages(&self) -> usize {
+        self.is_removed.len().div_ceil(PAGE_ROWS)
+    }
+
+    /// Returns the rows of one page.
+    #[doc(hidden)]
+    pub async fn page(&self, number: usize) -> Result<Vec<RowLocation>, Error> {
+        let Some(cursor) = &self.cursor else { return Ok(Vec::new()) };
+        let (holder, first) = (cursor.lock().await, number * PAGE_ROWS);
+        holder.batch(WHAT, Operation::Operate, &format!("move absolute {first} in replay_plan")).await?;
+        let rows = holder
+            .query(WHAT, Operation::Operate, &format!("fetch {PAGE_ROWS} from replay_plan"), &[])
+            .await?;
+        let rows = (first..).zip(&rows).filter(|(index, _)| !self.is_removed[*index]);
+        Ok(rows.map(|(index, row)| RowLocation::read(index, row)).collect())
+    }
+
+    /// Returns the size of each of these rows, as text. A deleted row has size 0.
+    #[doc(hidden)]
+    pub async fn sizes(&self, admin: &Admin, rows: &[RowLocation]) -> Result<Vec<usize>, Error> {
+        let mut sizes = vec![0; rows.len()];
+        for outbox in &self.outboxes {
+            let size = "octet_length(row(o.*)::text)::oid as size";
+            for (at, row) in select_at(admin, "measure the events", outbox, size, rows).await? {
+                sizes[at] = row.get::<_, u32>("size") as usize;
+            }
+        }
+        Ok(sizes)
+    }
+
+    /// Removes the rows that `filter` rejects, and returns their number. `on_progress` receives the number of rows examined.
+    #[doc(hidden)]
+    pub async fn apply_filter(
+        &mut self,
+        admin: &Admin,
+        filter: &RowFilter,
+        on_progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<usize, Error> {
+        let read = |outbox: &Outbox| {
+            let mut filtered = outbox.clone();
+            filtered.columns.retain(|column| filter.reads(&column.name));
+            Some(format!("{} as cells", filtered.bytes(admin.0.encoding)))
+        };
+        let is_rejected = |outbox: &Outbox, row: &Row| {
+            let columns = outbox.columns.iter().filter(|column| filter.reads(&column.name));
+            let columns: Vec<_> = columns.map(|column| (&*column.name, column.type_id)).collect();
+            !filter.matches(&columns, &row.get::<_, Vec<_>>("cells"))
+        };
+        self.remove_if(admin, "apply outbox.only", read, is_rejected, on_progress).await
+    }
+
+    /// Removes the events that an operator has cancelled. Returns their number, and the number of discarded events, which
+    /// stay in the plan.
+    #[doc(hidden)]
+    pub async fn apply_decisions(
+        &mut self,
+        admin: &Admin,
+        target: &RelayTarget,
+        on_progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<(usize, usize), Error> {
+        let Some(records) = Records::of(admin, target).await? else { return Ok((0, 0)) };
+        // Events that the application has cancelled are not excluded here, because each copy is checked before it is
+        // sent. The relay may not have marked their rows yet, so excluding them would make the counts depend on its progress.
+        let read = |outbox: &Outbox| {
+            Some(format!(
+                "(select every(q.state = {Cancelled}) {} and {IS_DECISION}
+                    and (q.state = {Discarded} or q.changed_by is not null)) as is_cancelled",
+                records.of_row(outbox)?
+            ))
+        };
+        let mut discarded = 0;
+        let is_cancelled = |_: &Outbox, row: &Row| {
+            let is_cancelled: Option<bool> = row.get("is_cancelled");
+            discarded += usize::from(is_cancelled == Some(false));
+            is_cancelled == Some(true)
+        };
+        let cancelled =
+            self.remove_if(admin, "look for discarded events", read, is_cancelled, on_progress).await?;
+        Ok((cancelled, discarded))
+    }
+
+    /// Reads a select list for each row, removes the rows for which `is_unwanted` holds, and returns their number.
+    async fn remove_if(
+        &mut self,
+        admin: &Admin,
+        what: &str,
+        columns: impl Fn(&Outbox) -> Option<String>,
+        mut is_unwanted: impl FnMut(&Outbox, &Row) -> bool,
+        on_progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<usize, Error> {
+        let (before, mut examined) = (self.len, 0);
+        for number in 0..self.pages() {
+            let rows = self.page(number).await?;
+            for outbox in &self.outboxes {
+                let Some(columns) = columns(outbox) else { continue };
+                for (at, row) in select_at(admin, what, outbox, &columns, &rows).await? {
+                    if is_unwanted(outbox, &row) {
+                        self.is_removed[rows[at].index] = true;
+                        self.len -= 1;
+                    }
+                }
+            }
+            examined += rows.len() as u64;
+            on_progress(examined);
+        }
+        Ok(before - self.len)
+    }
+}
+
+impl fmt::Debug for ReplayPlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplayPlan").field("len", &self.len).finish_non_exhaustive()
+    }
+}
+
+/// Reads `columns` for those of `rows` that are in this table. Each result comes with its index in `rows`.
+async fn select_at(
+    admin: &Admin,
+    what: &str,
+    outbox: &Outbox,
+    columns: &str,
+    rows: &[RowLocation],
+) -> Result<Vec<(usize, Row)>, Error> {
+    if !rows.iter().any(|row| row.table == outbox.oid) {
+        return Ok(Vec::new());
+    }
+    let statement = format!("select e.at::oid as at, {columns} {}", from_locations(outbox));
+    let found = query_locations(admin, what, &statement, rows).await?;
+    Ok(found.into_iter().map(|row| (row.get::<_, u32>("at") as usize - 1, row)).collect())
+}
+
+/// Identifies an outbox row of a plan.
+///
+/// A row is first looked for at its physical location, which needs no index. An update or a table rewrite moves it, and
+/// it is then looked up by its id.
+#[derive(Clone, Debug)]
+pub struct RowLocation {
+    /// The row's place in its plan.
+    index: usize,
+    table: u32,
+    /// The partition that stores the row, or the table itself.
+    relation: u32,
+    ctid: String,
+    xmin: String,
+    id: Option<String>,
+}
+
+impl RowLocation {
+    /// The select list that [`Self::read`] expects, for the row `o`.
+    fn columns(outbox: &Outbox) -> String {
+        let (table, id) = (outbox.oid, id_text(outbox));
+        format!(
+            "{table}::oid as outbox, o.tableoid as relation, o.ctid::text as place, o.xmin::text as xid, {id} as id"
+        )
+    }
+
+    fn read(index: usize, row: &Row) -> Self {
+        Self {
+            index,
+            table: row.get("outbox"),
+            relation: row.get("relation"),
+            ctid: row.get("place"),
+            xmin: row.get("xid"),
+            id: row.get("id"),
+        }
+    }
+}
+
+fn id_text(outbox: &Outbox) -> String {
+    outbox.id_text().unwrap_or_else(|| "null::text".to_owned())
+}
+
+/// Builds a FROM clause with those of the given rows `o` that are still in this table. `e.at` counts the given rows from 1.
+/// A row that has moved is left out if its id is not unique.
+fn from_locations(outbox: &Outbox) -> String {
+    format!(
+        "from (
+           with given as materialized (
+             select * from unnest($1, $2, $3::tid[], $4::xid[], $5) with ordinality e (outbox, relation, place, xid, id, at)
+             where e.outbox = {oid}),
+           in_place as materialized (
+             select e.at, e.relation, e.place from given e
+             join {table} o on o.ctid = e.place and o.tableoid = e.relation and o.xmin = e.xid
+             where {id} is not distinct from e.id),
+           moved as materialized (select * from given where at not in (select at from in_place))
+           select * from in_place
+           union all
+           select e.at, min(o.tableoid), min(o.ctid) from moved e join {table} o on {has_id}
+           where exists (select from moved) group by e.at having count(*) = 1) e
+         join {table} o on o.ctid = e.place and o.tableoid = e.relation",
+        oid = outbox.oid,
+        table = outbox.from(),
+        id = id_text(outbox),
+        has_id = outbox.has_id("e.id"),
+    )
+}
+
+/// Runs a statement that contains [`from_locations`] for the given rows.
+async fn query_locations(
+    admin: &Admin,
+    what: &str,
+    statement: &str,
+    rows: &[RowLocation],
+) -> Result<Vec<Row>, Error> {
+    let (tables, relations, ctids, xmins, ids): (Vec<_>, Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
+        rows.iter().map(|row| (row.table, row.relation, &row.ctid, &row.xmin, &row.id)).collect();
+    let parameters: [Parameter<'_>; 5] = [
+        (&tables, Type::OID_ARRAY),
+        (&relations, Type::OID_ARRAY),
+        (&ctids, Type::TEXT_ARRAY),
+        (&xmins, Type::TEXT_ARRAY),
+        (&ids, Type::TEXT_ARRAY),
+    ];
+    source::create_helper_functions(admin, what, statement).await?;
+    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
 }

@@ -2,11 +2,11 @@
 
 use postrider_relay::{Columns, Frame};
 
+use super::events::with_select_grants;
+use super::quarantine_view::SCAN_TIMEOUT;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
-use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::operator::replay::with_select_grants;
 use crate::preflight::untrusted_code::Access;
 use crate::quarantine::looks_like_due_time;
 use crate::source::backfill::frames;
@@ -89,12 +89,20 @@ impl TypeClass {
     }
 }
 
-/// Lists the same columns as [`Admin::outbox`], in the same order.
+/// Lists the same columns as [`source::outbox`], in the same order.
 const DETAILS: &str = "
 select format_type(a.atttypid, a.atttypmod) as type_name, t.typcategory in ('S', 'E') as is_text, a.attnotnull as not_null,
   exists (select from pg_constraint k where k.conrelid = a.attrelid and k.contype = 'p' and k.conkey = array[a.attnum]) as is_key
 from pg_attribute a join pg_type t on t.oid = a.atttypid
 where a.attrelid = $1::oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = '' order by a.attnum";
+
+/// Returns a row if a B-tree index of the table with OID $1 begins with the column $2, and that column is never null.
+const HAS_TIME_INDEX: &str = "
+select from pg_index i
+join pg_attribute a on a.attrelid = i.indrelid and a.attnum = i.indkey[0]
+join pg_class x on x.oid = i.indexrelid
+join pg_am m on m.oid = x.relam
+where i.indrelid = $1::oid and a.attname = $2 and a.attnotnull and i.indisvalid and i.indpred is null and m.amname = 'btree'";
 
 /// Reads a table's definition from the catalog, which needs no privilege on the table.
 pub async fn describe_table(admin: &Admin, name: &TableName) -> Result<TableSample, Error> {
@@ -142,11 +150,11 @@ async fn read_rows(admin: &Admin, table: &mut TableSample, clauses: &str) -> Res
 
 impl TableSample {
     /// Reads the `limit` latest rows. If an index begins with the column `time`, they are those with the latest event times.
-    /// Otherwise this is [`Admin::read_recent_rows`].
+    /// Otherwise this is [`read_recent_rows`].
     #[doc(hidden)]
     pub async fn read_latest_rows(&mut self, admin: &Admin, time: &str, limit: u32) -> Result<(), Error> {
-        let (has_index, oid) = (include_str!("table_sample/has_time_index.sql"), self.outbox.oid.to_string());
-        if !admin.exists("inspect the table", Operation::Operate, has_index, &[&oid, time]).await? {
+        let oid = self.outbox.oid.to_string();
+        if !admin.exists("inspect the table", Operation::Operate, HAS_TIME_INDEX, &[&oid, time]).await? {
             return read_recent_rows(admin, self, limit).await;
         }
         read_rows(admin, self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await

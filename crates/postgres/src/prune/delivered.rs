@@ -1,7 +1,5 @@
 //! Decides which outbox rows have been delivered by every relay that reads their table.
 
-pub(crate) mod cancellations;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -112,13 +110,13 @@ async fn passed_xid(
     })
 }
 
-/// Like [`delivered_xid()`], but also waits for a polling relay. Its rows may be deleted as soon as they are
+/// Like [`delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
 /// captured, but they are not published yet.
 pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
     wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
 }
 
-/// Like [`published_xid()`], but for the target's relay alone, which need not be running.
+/// Like [`published_xid`], but for the target's relay alone, which need not be running.
 pub(crate) async fn own_published_xid(
     admin: &Admin,
     target: &RelayTarget,

@@ -25,6 +25,12 @@ pub struct Prunable {
     pub failed: bool,
 }
 
+impl Prunable {
+    fn age(&self) -> String {
+        format!("{} seconds", self.older_than.as_secs())
+    }
+}
+
 /// The most rows of one consumer that a transaction deletes.
 const BATCH: i32 = 1000;
 
@@ -50,17 +56,6 @@ pub async fn inbox_prunable(admin: &Admin, rows: &Prunable) -> Result<u64, Error
     Ok(counted[0].get::<_, i64>("rows").cast_unsigned())
 }
 
-/// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
-pub(crate) async fn inbox_prune(admin: &Admin, rows: &Prunable) -> Result<u64, Error> {
-    delete_batch(admin, rows, &mut None).await
-}
-
-impl Prunable {
-    fn age(&self) -> String {
-        format!("{} seconds", self.older_than.as_secs())
-    }
-}
-
 /// Deletes all selected rows, and returns their number. `on_progress` gets the number so far after each batch.
 pub async fn prune_inbox(
     admin: &Admin,
@@ -79,8 +74,13 @@ pub async fn prune_inbox(
     }
 }
 
-/// Deletes one batch. For failed rows, it starts at the time `reached` and advances it.
-async fn delete_batch(admin: &Admin, rows: &Prunable, reached: &mut Option<String>) -> Result<u64, Error> {
+/// Deletes one batch and returns its size. For failed rows, it starts at the time `reached` and advances it. Fails if the
+/// age is inside a consumer's duplicate window.
+pub(crate) async fn delete_batch(
+    admin: &Admin,
+    rows: &Prunable,
+    reached: &mut Option<String>,
+) -> Result<u64, Error> {
     let age = rows.age();
     let parameters: [Parameter<'_>; 4] =
         [(&rows.consumer, Type::TEXT), (&age, Type::TEXT), (&BATCH, Type::INT4), (&*reached, Type::TEXT)];

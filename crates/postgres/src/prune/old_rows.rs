@@ -1,4 +1,4 @@
-//! Builds the statements that find and delete old outbox rows.
+//! Builds the statements that find, archive and delete old outbox rows.
 //!
 //! One statement searches for the rows, so that the server can use an index on the time column and skip recent partitions.
 //! Without an index it scans the table once, through the small ring of buffers that it uses for large sequential scans.
@@ -6,13 +6,17 @@
 
 use std::time::Duration;
 
-use postrider_relay::EpochUnit;
+use postrider_relay::{Columns, EpochUnit};
 use tokio_postgres::Row;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::sql::quote::{literal, quoted};
+use crate::preflight::schema_level::SchemaLevel;
+use crate::source;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
+use crate::sql::state::RowState::{Cancelled, Scheduled};
 use crate::sql::target::TableName;
 
 /// How long rows are kept, and the columns that pruning reads.
@@ -226,6 +230,87 @@ impl Facts {
     fn from(&self, table: &TableName) -> String {
         format!("{}{table}", if self.is_partitioned { "" } else { "only " })
     }
+}
+
+/// Extends the SQL condition `old`, which tests the event time of the row `o`, to its due time. A timer's event can then be
+/// found and replayed after it was sent.
+///
+/// A row does not wait for its due time if that would not help a replay, or if the time never comes. It does not wait in a
+/// daily partition either, because it would keep the partition.
+pub(super) async fn with_due_time(
+    admin: &Admin,
+    outbox: &Outbox,
+    facts: &Facts,
+    old: String,
+) -> Result<String, Error> {
+    let Some(due) = outbox.due_time() else { return Ok(old) };
+    let mut cases = Vec::new();
+    if facts.daily_partitions {
+        cases.push(format!("when o.tableoid <> {}::oid then true", facts.default_partition));
+    }
+    cases.push(format!("when ({due} >= {}) is not true then true", facts.cutoff));
+    let is_over = match outbox.id_text() {
+        Some(id) if SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING => {
+            is_withdrawn(&id, &due, &outbox.written_time())
+        }
+        _ => format!("{due} = 'infinity'"),
+    };
+    Ok(format!("{old} and case {} else {is_over} end", cases.join(" ")))
+}
+
+/// An SQL condition that holds if no relay will send the timer of the row `o` at its due time. That is so in three cases:
+///
+/// - The application has cancelled or replaced it in time. The latest record decides, and a record of reuse shields the
+///   rows that were written after it from earlier cancellations.
+/// - An operator has cancelled it for every relay.
+/// - It is never due and no longer pending, because an operator has sent or cancelled it.
+///
+/// The records of the first two cases are deleted only after the row.
+fn is_withdrawn(id: &str, due: &str, written: &str) -> String {
+    // `offset 0` makes the planner use the index on the id, whatever the statistics say.
+    let stored = format!(
+        "select from (select slot, state, changed_by, replay_id, committed_at from postrider.quarantine
+           where outbox_id = {id} offset 0) q"
+    );
+    format!(
+        "coalesce((
+           select not c.reused from postrider.cancellation c
+           where hashtextextended(c.outbox_id, 0) between hashtextextended({id}, 0) and hashtextextended({id}, 0)
+             and c.outbox_id = {id} and case when c.reused then (c.at > {written}) is not true else c.at < {due} end
+           order by hashtextextended(c.outbox_id, 0) desc, c.number desc limit 1), false)
+         or not exists ({stored} where q.state = {Scheduled}) and ({due} = 'infinity' or not exists (
+           select from postrider.relay r where not exists (
+             {stored} where q.slot = r.slot and q.state = {Cancelled} and q.changed_by is not null and q.replay_id is null
+               and not exists (select from postrider.cancellation c
+                 where c.outbox_id = {id} and c.reused and c.at > q.committed_at))))"
+    )
+}
+
+/// Returns an INSERT that copies the rows of the query `gone` to `prune.archive_table`, as part of the statement that
+/// deletes them. Fails if the archive lacks one of the columns.
+pub(super) async fn archive_statement(
+    admin: &Admin,
+    outbox: &Outbox,
+    name: &TableName,
+) -> Result<String, Error> {
+    let Some(archive) = source::outbox(admin, name, &Columns::default()).await? else {
+        let what = format!("the archive table {name} does not exist");
+        let create = format!("create table {name} (like {})", outbox.name);
+        let why = "prune.archive_table names it";
+        let schema = "select from pg_namespace where nspname = $1";
+        let has_schema =
+            admin.exists("find the archive table", Operation::Relay, schema, &[&name.schema]).await?;
+        let create_schema = (!has_schema).then(|| format!("create schema {}", quoted(&name.schema)));
+        return Err(FatalProblem::new(Reason::NoTable, what, why).fixes(create_schema).fix(create).into());
+    };
+    let columns = outbox.columns.iter().map(|column| &column.name);
+    if let Some(missing) = columns.clone().find(|wanted| archive.find_column(wanted).is_none()) {
+        let what = format!("the archive table {name} has no column {missing:?}");
+        let why = format!("its values would be lost; add the column as it is defined in {}", outbox.name);
+        return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
+    }
+    let columns = comma_list(columns.map(|name| double_quoted(name)));
+    Ok(format!("insert into {name} ({columns}) overriding system value select {columns} from gone"))
 }
 
 #[cfg(test)]

@@ -1,24 +1,26 @@
-//! Deletes old outbox rows while applications write and the relay runs.
+//! Cleans up the outbox while applications write and the relay runs. It deletes old rows and daily partitions, or fills
+//! `outbox.published_at` so that an application's own cleanup job can delete them.
 //!
-//! A row is deleted only if [`super::delivered`] shows that no relay needs it. Commits are compared by
+//! A row is deleted or marked only if [`super::delivered`] shows that no relay needs it. Commits are compared by
 //! transaction id, so no per-row state is needed and concurrent updates are safe.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use postrider_relay::RowFilter;
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::Row;
 
-use super::delivered::DeliveredXid;
-use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention};
-use super::timers;
+use super::delivered::{DeliveredXid, passed_rows, published_xid, quarantined_rows};
+use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention, archive_statement, with_due_time};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, mentions};
+use crate::error::{Error, FatalProblem, Reason, mentions};
 use crate::preflight::untrusted_code::Access;
-use crate::prune::archive::archive_statement;
-use crate::prune::delivered::{passed_rows, quarantined_rows};
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
@@ -41,10 +43,10 @@ pub struct Pruned {
     pub held_by: Vec<String>,
 }
 
-const WHAT: &str = "prune the outbox";
+const PRUNE: &str = "prune the outbox";
 
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
-pub(super) const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
+const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
 
 /// The timeout per statement. One statement may scan a whole partition.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
@@ -60,6 +62,32 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 
 const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
+
+/// Returns the default partition's name and size if the outbox has daily partitions, but none for tomorrow.
+const UNPREPARED: &str = "
+select p.partdefid::regclass::text as name, coalesce(pg_size_pretty(pg_relation_size(p.partdefid)), 'dropped') as size
+from pg_namespace n
+join pg_class c on c.relnamespace = n.oid and c.relname = 'outbox'
+join pg_partitioned_table p on p.partrelid = c.oid and p.partdefid <> 0
+where n.nspname = 'postrider'
+  and exists (select from pg_proc where pronamespace = n.oid and proname = 'create_outbox_partitions')
+  and not exists (select from pg_class
+    where relnamespace = n.oid and relname = ('outbox_' || to_char(current_date + 1, 'YYYYMMDD'))::name)";
+
+/// Returns the day of the oldest partition, if the outbox has daily partitions and can hold timers.
+const OLDEST_DAY: &str = r"
+select regexp_replace(min(p.relname::text), '^outbox_(....)(..)', '\1-\2-') as day
+from pg_namespace n
+join pg_class c on c.relnamespace = n.oid and c.relname = 'outbox'
+join pg_attribute a on a.attrelid = c.oid and a.attname = 'due_at'
+join pg_inherits i on i.inhparent = c.oid
+join pg_class p on p.oid = i.inhrelid and p.relname ~ '^outbox_[0-9]{8}$'
+where n.nspname = 'postrider' and exists (select from pg_proc where pronamespace = n.oid and proname = 'drop_outbox_partition')";
+
+const MARK: &str = "fill outbox.published_at";
+
+/// Each batch is its own transaction, so that row locks are short.
+const FETCH_BATCH: &str = "fetch 1000 from unmarked";
 
 /// Deletes the old rows of one table, or only counts them if `dry_run` is set.
 ///
@@ -111,8 +139,8 @@ async fn prune_table(
         return Err(Error::Outage(format!("inspect the outbox: there is no table {table}")));
     };
     let outbox = outbox.with_due(target);
-    let old = timers::with_due_time(admin, &outbox, &facts, facts.old(table, retention)?).await?;
-    source::create_helper_functions(admin, WHAT, &old).await?;
+    let old = with_due_time(admin, &outbox, &facts, facts.old(table, retention)?).await?;
+    source::create_helper_functions(admin, PRUNE, &old).await?;
     let archive = match target.archive() {
         Some(name) => Some(archive_statement(admin, &outbox, name).await?),
         None => None,
@@ -147,7 +175,7 @@ async fn prune_table(
             }
             let began = Instant::now();
             let delete = facts.delete(table, &batch, &is_deletable, archive.as_deref());
-            let deleted = retry_while_locked(admin, WHAT, &delete, &[]).await?;
+            let deleted = retry_while_locked(admin, PRUNE, &delete, &[]).await?;
             pruned.rows += deleted.first().map_or(0, |row| row.get::<_, i64>("deleted").cast_unsigned());
             done += 1;
             on_progress(done, all);
@@ -238,17 +266,17 @@ async fn search(admin: &Admin, statement: &str, is_indexed: bool) -> Result<Vec<
     let seqscan = if is_indexed { "; set local enable_seqscan = off" } else { "" };
     let settings = &format!("set local max_parallel_workers_per_gather = 0{seqscan}");
     retry_after_conflict(|| async move {
-        admin.begin(WHAT).await?;
+        admin.begin(PRUNE).await?;
         let found = async {
-            admin.batch(WHAT, Operation::Relay, settings).await?;
+            admin.batch(PRUNE, Operation::Relay, settings).await?;
             // A pooler may have assigned another server session.
             if admin.0.client.pooled {
-                source::create_helper_functions(admin, WHAT, statement).await?;
+                source::create_helper_functions(admin, PRUNE, statement).await?;
             }
-            admin.query_within(WHAT, Operation::Relay, SEARCH_LIMIT, statement, &[]).await
+            admin.query_within(PRUNE, Operation::Relay, SEARCH_LIMIT, statement, &[]).await
         };
         let found = found.await;
-        let ended = admin.end(WHAT, "rollback").await;
+        let ended = admin.end(PRUNE, "rollback").await;
         found.and_then(|rows| ended.map(|()| rows))
     })
     .await
@@ -300,10 +328,140 @@ pub(super) fn with_grants(error: Error, table: &TableName, archive: Option<&Tabl
     })
 }
 
+/// Returns a warning if tomorrow's rows would go to the default partition. It reads only the catalog.
+pub async fn check_partitions(admin: &Admin, target: &RelayTarget) -> Result<Option<FatalProblem>, Error> {
+    if !target.tables().contains(&TableName::default_outbox()) {
+        return Ok(None);
+    }
+    let rows = admin.query("look for the daily partitions", Operation::Relay, UNPREPARED, &[]).await?;
+    Ok(rows.first().map(|row| {
+        let (name, size): (&str, &str) = (row.get("name"), row.get("size"));
+        let why = format!(
+            "new rows go to {name} ({size}), from which they have to be deleted one by one; pruning creates the partitions"
+        );
+        FatalProblem::new(Reason::NoTable, "postrider.outbox has no partition for tomorrow", why)
+            .fix("set prune.older_than = \"7d\"")
+    }))
+}
+
+/// Returns the day of the oldest daily partition, such as `2026-01-31`. The timers of earlier days have been dropped.
+pub async fn oldest_partition(admin: &Admin, target: &RelayTarget) -> Result<Option<String>, Error> {
+    if !target.tables().contains(&TableName::default_outbox()) {
+        return Ok(None);
+    }
+    let rows = admin.query("look for the daily partitions", Operation::Operate, OLDEST_DAY, &[]).await?;
+    Ok(rows.first().and_then(|row| row.get("day")))
+}
+
+/// Marks the delivered rows that match `filter`, and returns their number. Use a dedicated connection, and
+/// discard it after an error.
+///
+/// A mark permits deletion, so it follows the same rule as pruning. That rule depends only on the database, so rows that
+/// were delivered just before a crash are marked after the restart.
+pub async fn mark_published(
+    admin: &Admin,
+    target: &RelayTarget,
+    filter: Option<&RowFilter>,
+) -> Result<u64, Error> {
+    let Some(setting) = target.published_at() else { return Ok(0) };
+    admin.set(MARK, SETTINGS).await?;
+    let mut marked = 0;
+    for outbox in source::outboxes(admin, target, target.mapping()).await? {
+        let column = PublishedColumn::find(&outbox, setting)?;
+        preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
+        let (table, role) = (&outbox.name, quoted(&admin.0.server.user));
+        marked += mark_table(admin, target, &outbox, &column, filter).await.map_err(|error| {
+            error.if_denied_on(&[&table.schema, &table.table], |problem| {
+                problem.why = format!("role {role} must be able to read and update the outbox");
+                problem.cure = vec![
+                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                    format!("grant select, update on {table} to {role}"),
+                ];
+            })
+        })?;
+    }
+    Ok(marked)
+}
+
+async fn mark_table(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    column: &PublishedColumn,
+    filter: Option<&RowFilter>,
+) -> Result<u64, Error> {
+    let unmarked = format!("from {} o where {}", outbox.from(), column.is_unmarked);
+    // `delivered_xid` writes WAL, which an idle outbox should not cause.
+    if retry_while_locked(admin, MARK, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
+        return Ok(0);
+    }
+    let delivered = published_xid(admin, target).await?;
+    // Check again, because the wait for the relays can take seconds.
+    preflight::require_trusted_code(admin, &outbox.name, Access::Update)
+        .await
+        .map_err(|error| Error::outage(MARK, error))?;
+    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
+    let quarantined = quarantined_rows(admin, outbox, delivered).await?;
+    let mut inputs = outbox.clone();
+    inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
+    let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+    let declare = format!(
+        "declare unmarked cursor with hold for
+         select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
+        inputs.bytes(admin.0.encoding)
+    );
+    // Through a pooler, the cursor is only usable inside one transaction.
+    let pooled = admin.0.client.pooled;
+    if pooled {
+        admin.begin(MARK).await?;
+    }
+    source::create_helper_functions(admin, MARK, &declare).await?;
+    retry_while_locked(admin, MARK, &declare, &[]).await?;
+    let update = update_statement(outbox, column, &passed);
+    let mut marked = 0;
+    loop {
+        let rows = retry_while_locked(admin, MARK, FETCH_BATCH, &[]).await?;
+        if rows.is_empty() {
+            admin.batch(MARK, Operation::Relay, "close unmarked").await?;
+            if pooled {
+                admin.end(MARK, "commit").await?;
+            }
+            return Ok(marked);
+        }
+        let mut by_partition = BTreeMap::<u32, Vec<&str>>::new();
+        for row in &rows {
+            if filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>(2))) {
+                by_partition.entry(row.get(0)).or_default().push(row.get(1));
+            }
+        }
+        for (partition, ctids) in by_partition {
+            let updated =
+                retry_while_locked(admin, MARK, &update, &[&partition.to_string(), &ctids.join(" ")]).await?;
+            marked += count_marks(&updated);
+        }
+    }
+}
+
+/// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids. The statement
+/// checks the condition `passed` again, because a newer row may have reused a ctid. Pass its result to [`count_marks`].
+pub(super) fn update_statement(outbox: &Outbox, column: &PublishedColumn, passed: &str) -> String {
+    let (table, PublishedColumn { is_unmarked, assignment }) = (outbox.from(), column);
+    format!(
+        "update {table} o set {assignment} where o.tableoid = $1::oid and o.ctid = any (array(
+           select o.ctid from {table} o where {is_unmarked} and {passed} and o.tableoid = $1::oid
+             and o.ctid = any (string_to_array($2, ' ')::tid[]) for no key update skip locked))
+         returning not ({is_unmarked})"
+    )
+}
+
+/// Counts the updated rows that are now marked. An updated row can remain unmarked if a trigger restores the old value.
+pub(super) fn count_marks(updated: &[Row]) -> u64 {
+    updated.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{FatalProblem, Reason};
     use crate::sql::schema;
 
     #[test]

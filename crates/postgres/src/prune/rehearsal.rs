@@ -9,28 +9,42 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
-use super::mark_published::{count_marks, update_statement};
-use super::old_rows::{Batch, Facts, Retention};
-use super::outbox::with_grants;
-use super::timers;
+use super::delivered::{delivered_xid, passed_rows, quarantined_rows};
+use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
+use super::outbox::{count_marks, require_prunable_safely, update_statement, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::foreign_code::ForeignError;
 use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
-use crate::prune::archive::archive_statement;
-use crate::prune::delivered::{delivered_xid, passed_rows, quarantined_rows};
-use crate::prune::outbox::require_prunable_safely;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::published_column::PublishedColumn;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
-const TRIGGERS: &str = include_str!("rehearsal/triggers.sql");
-const CONSTRAINTS: &str = include_str!("rehearsal/constraints.sql");
-const REFERRERS: &str = include_str!("rehearsal/referrers.sql");
+/// Defines for the temporary table $3 the enabled row triggers of the table or partition $1 that have the event bit $2.
+const TRIGGERS: &str = "
+select replace(pg_get_triggerdef(t.oid), format(' ON %s ', t.tgrelid::regclass), format(' ON %s ', $3::text)) as definition
+from pg_trigger t
+where t.tgrelid = $1::oid and (not t.tgisinternal or t.tgparentid <> 0) and t.tgenabled in ('O', 'A')
+    and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0
+    and not exists (select from pg_constraint k where k.oid = t.tgconstraint and k.contype <> 't')";
+
+/// Returns a row if a check constraint of the table $1 reads its column $2.
+const CONSTRAINTS: &str = "
+select from pg_constraint k join pg_attribute a on a.attrelid = k.conrelid and a.attnum = any (k.conkey)
+where k.conrelid = $1::oid and k.contype = 'c' and a.attname = $2::text";
+
+/// Lists the foreign keys that forbid deleting a referenced row of the table or partition $1, if their own table has data.
+const REFERRERS: &str = "
+select k.conname::text as name, k.conrelid::regclass::text as referrer
+from pg_constraint k
+where k.confrelid = $1::oid and k.contype = 'f' and k.confdeltype in ('a', 'r') and k.conrelid <> k.confrelid
+    and pg_relation_size(k.conrelid) > 0
+order by 1, 2";
+
 const ON_DELETE: &str = "8";
 const ON_UPDATE: &str = "16";
 
@@ -91,7 +105,7 @@ pub(crate) async fn prune(
     let table = &outbox.name;
     require_prunable_safely(admin, target, table, false).await?;
     let Some(facts) = Facts::read(admin, table, retention).await? else { return Ok(None) };
-    let old = timers::with_due_time(admin, outbox, &facts, facts.old(table, retention)?).await?;
+    let old = with_due_time(admin, outbox, &facts, facts.old(table, retention)?).await?;
     let untried = if facts.daily_partitions { fire_event_triggers(admin).await? } else { None };
     let archive = match target.archive() {
         Some(name) => Some(archive_statement(admin, outbox, name).await?),

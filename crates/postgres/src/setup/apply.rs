@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use super::plan::{Component, Needs, Planned};
+use super::plan::{self, Component, Needs, Planned};
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
+use crate::connect::sqlstate::{Operation, POLLING_HINT};
 use crate::error::{Error, FatalProblem, Reason, is_row_security_error};
-use crate::setup::plan;
+use crate::preflight;
+use crate::preflight::inspect::Inspection;
+use crate::preflight::source_kind::Source;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, literal};
-use crate::sql::target::TableName;
+use crate::sql::target::{RelayTarget, TableName};
 
 /// Long enough to index a large table. Lock waits end much earlier, at `lock_timeout`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -23,6 +25,18 @@ const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider ini
 /// to yield.
 const LOCK_TIMEOUTS: [&str; 5] = ["700ms", "700ms", "700ms", "700ms", "1500ms"];
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
+
+/// Lists the owners of the schema `postrider` and its objects.
+const OWNERS_OF_SCHEMA: &str = "
+    with ours as (select oid, nspowner from pg_namespace where nspname = 'postrider')
+    select pg_get_userbyid(owner)::text from (
+        select nspowner from ours
+        union select relowner from pg_class where relnamespace in (select oid from ours)
+        union select proowner from pg_proc where pronamespace in (select oid from ours)) of_each (owner)
+    order by 1";
+
+const CHECK_ROLES: &str = "check the privilege to create roles";
+pub(super) const INIT_ROLES: &str = "postrider init --roles";
 
 impl Planned {
     /// The progress report for the completed step.
@@ -38,10 +52,10 @@ pub(super) async fn install(
     command: &str,
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<(), Error> {
-    let plan = plan::plan(admin, component).await?;
+    let plan = plan::steps(admin, component).await?;
     apply(admin, &plan, command).await?;
     // A GRANT by a role that may not grant the privilege only raises a warning.
-    let remaining = plan::plan(admin, component).await?;
+    let remaining = plan::steps(admin, component).await?;
     if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
         let problem =
             FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
@@ -111,7 +125,7 @@ async fn suggest_owner(
 ) -> Result<FatalProblem, Error> {
     let (objects, owners) = match &planned.needs {
         Needs::Database | Needs::Replication => return Ok(problem),
-        Needs::Role(statement) => return super::roles::explain_refusal(admin, problem, statement).await,
+        Needs::Role(statement) => return explain_refused_role(admin, problem, statement).await,
         Needs::Schema => ("the schema postrider and its objects".to_owned(), OWNERS_OF_SCHEMA.to_owned()),
         Needs::Tables(tables) => {
             let may = "select where has_database_privilege(current_database(), 'create')";
@@ -136,15 +150,6 @@ async fn suggest_owner(
     Ok(problem)
 }
 
-/// Lists the owners of the schema `postrider` and its objects.
-const OWNERS_OF_SCHEMA: &str = "
-    with ours as (select oid, nspowner from pg_namespace where nspname = 'postrider')
-    select pg_get_userbyid(owner)::text from (
-        select nspowner from ours
-        union select relowner from pg_class where relnamespace in (select oid from ours)
-        union select proowner from pg_proc where pronamespace in (select oid from ours)) of_each (owner)
-    order by 1";
-
 /// A query that lists the owners of these tables.
 fn owners_of(tables: &[TableName]) -> String {
     let name = |name: &TableName| format!("({}, {})", literal(&name.schema), literal(&name.table));
@@ -154,4 +159,74 @@ fn owners_of(tables: &[TableName]) -> String {
          where (n.nspname, c.relname) in ({}) order by 1",
         comma_list(tables.iter().map(name))
     )
+}
+
+/// Installs or upgrades the schema, and checks that the outbox tables exist. `command` is what the user runs
+/// to try again.
+pub(super) async fn install_schema(
+    admin: &Admin,
+    component: Component<'_>,
+    target: &RelayTarget,
+    command: &str,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<Inspection, Error> {
+    // Do not create an empty outbox in place of a renamed one. The steps below report any other error.
+    if let Ok(inspection) = preflight::inspect(admin, target).await {
+        inspection.check_not_renamed(target)?;
+    }
+    install(admin, component, command, on_progress).await?;
+    // Custom outbox tables are never created here.
+    let inspection = preflight::inspect(admin, target).await?;
+    inspection.check_tables(target)?;
+    Ok(inspection)
+}
+
+/// Creates the missing roles and rolls back. `init` calls this first, because its slot would otherwise be left to
+/// retain WAL for a relay that cannot log in. Managed services change the rules, so the catalog cannot tell.
+pub async fn check_role_creation(admin: &Admin, target: &RelayTarget, source: Source) -> Result<(), Error> {
+    for mut step in plan::steps(admin, Component::Roles(target, source)).await? {
+        let Needs::Role(statement) = &step.needs else { continue };
+        if step.present {
+            continue;
+        }
+        // The script recognizes polling by a table that may not exist yet.
+        if source == Source::Polling {
+            step.sql.clone_from(statement);
+        }
+        admin.begin(CHECK_ROLES).await?;
+        let result = run_step(admin, &step).await;
+        admin.end(CHECK_ROLES, "rollback").await?;
+        if let Err(error) = result {
+            return Err(with_owner_hint(admin, error, &step, INIT_ROLES).await);
+        }
+    }
+    Ok(())
+}
+
+/// Adds the cause and the fix to the refusal of `statement`, which creates a role.
+async fn explain_refused_role(
+    admin: &Admin,
+    problem: FatalProblem,
+    statement: &str,
+) -> Result<FatalProblem, Error> {
+    let may_create = "select from pg_roles where rolname = current_user and rolcreaterole";
+    let user = &admin.0.server.user;
+    let (why, cure) = if !admin.exists(CHECK_ROLES, Operation::Create, may_create, &[]).await? {
+        (format!("role {user} may not create a role; that requires CREATEROLE"), vec![statement.to_owned()])
+    } else if let Some(without_replication) = statement.strip_suffix(" replication") {
+        let who = match admin.version() {
+            ..16 => "up to PostgreSQL 15, only a superuser may",
+            _ => "only a superuser or a role that has it may",
+        };
+        let why = format!(
+            "role {user} may not give a role the REPLICATION attribute: {who}; have such a role run the second \
+             statement below (on Cloud SQL a member of cloudsqlsuperuser; on Amazon RDS use grant rds_replication to \
+             postrider_relay instead); {POLLING_HINT}"
+        );
+        let steps = [without_replication, "alter role postrider_relay replication", INIT_ROLES];
+        (why, steps.map(str::to_owned).into())
+    } else {
+        (format!("role {user} has CREATEROLE, but the server does not let it create this role"), Vec::new())
+    };
+    Ok(FatalProblem { why, cure, ..problem })
 }

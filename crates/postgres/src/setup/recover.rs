@@ -5,6 +5,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::init::create_objects;
+use super::polling::recover_polling;
+use super::slot::ensure_slot;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -12,8 +15,6 @@ use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::gap::{Gap, update_gaps};
 use crate::preflight::source_kind::Source;
-use crate::setup::init::{create_objects, ensure_slot};
-use crate::setup::polling::recover_polling;
 use crate::source::backfill::Backfill;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
@@ -46,7 +47,7 @@ pub enum SlotRepair {
 }
 
 /// Keeps or creates the slot, or restores the polling triggers, and copies the missed rows. An invalidated slot
-/// must have been dropped. [`Admin::finish_backfill`] closes the gaps once the rows are sent.
+/// must have been dropped. [`source::finish_backfill`] closes the gaps once the rows are sent.
 pub async fn repair(
     admin: &Admin,
     target: &RelayTarget,
@@ -134,12 +135,6 @@ pub async fn dismiss_gaps(
         admin.execute(what, Operation::Relay, include_str!("compat/dismiss_gap.sql"), target.slot()).await?;
     }
     Ok(gaps)
-}
-
-/// Deletes the record of a slot that no longer exists, so that `prune` stops keeping rows for it. Returns
-/// false if there is no such record.
-pub async fn slot_forget(admin: &Admin, slot: &str) -> Result<bool, Error> {
-    admin.exists("forget the slot", Operation::Relay, include_str!("slot/forget.sql"), &[slot]).await
 }
 
 /// Waits for transactions that may have inserted during a gap, because their rows are not visible yet.

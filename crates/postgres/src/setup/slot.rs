@@ -1,22 +1,25 @@
-//! `postrider slot`: lists, creates, drops and advances replication slots.
+//! `postrider slot`: lists, creates, drops and advances replication slots, and deletes what a retired relay has left.
 
 use std::time::Duration;
 
 use postrider_relay::Lsn;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Type;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
-use crate::preflight;
 use crate::preflight::relay_row;
-use crate::setup::init::ensure_slot;
+use crate::preflight::schema_level::SchemaLevel;
+use crate::preflight::source_kind::Source;
+use crate::source::backfill::{self, Backfill};
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::position::lsn;
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
 
 /// A replication slot of any kind, in any database of the server.
 #[derive(Clone, Debug, Deserialize)]
@@ -115,6 +118,50 @@ pub async fn slot_create(
     ensure_slot(admin, target, options, None, on_progress).await
 }
 
+/// Creates and records the slot if necessary, then runs [`preflight::check`].
+pub(super) async fn ensure_slot(
+    admin: &Admin,
+    target: &RelayTarget,
+    options: SlotOptions,
+    backfill: Option<&Backfill>,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    preflight::require_source(admin, target.slot(), Source::Wal).await?;
+    let inspection = preflight::inspect(admin, target).await?;
+    // A promoted slot is left to the relay, which may be able to prove that it has no gap.
+    let promoted = inspection.awaits_adoption(target);
+    let result = if promoted { Ok(()) } else { inspection.check(target) };
+    let (must_create, must_record) = match result.as_ref().map_err(|problem| problem.reason) {
+        Ok(()) => (false, false),
+        Err(Reason::SlotUnrecorded) => (false, true),
+        Err(Reason::NoSlot) => (true, true),
+        Err(_) => return result.map_err(Error::from),
+    };
+    let backfill_started = must_record && source::has_started_backfill(admin, target).await?;
+    if must_record && !must_create && (backfill_started || backfill.is_some()) {
+        return Err(backfill::slot_already_exists(target).into());
+    }
+    if let Some(backfill) = backfill.filter(|_| must_record) {
+        source::create_slot_with_backfill(admin, target, options, backfill, on_progress).await?;
+    } else if must_create {
+        if backfill_started {
+            source::delete_backfill(admin, target).await?;
+        }
+        source::create_slot(admin, target, options, on_progress).await?;
+    }
+    on_progress(Progress::Object { object: format!("slot {}", target.slot()), created: must_create });
+    if must_record && backfill.is_none() {
+        preflight::record_slot(admin, Operation::Relay, target).await?;
+    }
+    on_progress(Progress::Object { object: record_of(target), created: must_record });
+    if promoted { Ok(()) } else { preflight::check(admin, target, None).await.map(drop) }
+}
+
+/// The name of the step that records the slot.
+pub(super) fn record_of(target: &RelayTarget) -> String {
+    format!("record of the slot {} in postrider.relay", target.slot())
+}
+
 /// Drops a slot, discarding its undelivered events. Returns false if it does not exist. Its row in
 /// `postrider.relay` is kept, so that a manually created replacement is detected.
 pub async fn slot_drop(admin: &Admin, slot: &str) -> Result<bool, Error> {
@@ -124,6 +171,12 @@ pub async fn slot_drop(admin: &Admin, slot: &str) -> Result<bool, Error> {
         Ok(dropped) => Ok(dropped > 0),
         Err(e) => Err(with_holder_pid(admin, e, slot).await),
     }
+}
+
+/// Deletes the record of a slot that no longer exists, so that `prune` stops keeping rows for it. Returns
+/// false if there is no such record.
+pub async fn slot_forget(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    admin.exists("forget the slot", Operation::Relay, include_str!("slot/forget.sql"), &[slot]).await
 }
 
 /// Advances a slot, skipping the events in between. Returns its new position.
@@ -164,4 +217,52 @@ async fn with_holder_pid(admin: &Admin, error: Error, slot: &str) -> Error {
     let statement = "select active_pid from pg_replication_slots where slot_name = $1::text";
     let rows = admin.query("find the slot's holder", Operation::Replicate, statement, &[slot]).await;
     Error::Standby { pid: rows.ok().and_then(|rows| rows.first()?.get(0)) }
+}
+
+/// Counting or deleting the events of a relay may have to read the whole quarantine table.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The numbers of events that a relay has stored and not sent, for `slot drop` and `slot forget`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct UnsentEvents {
+    /// The number of events that have failed.
+    pub quarantined: u64,
+    /// The number of spilled events.
+    pub waiting: u64,
+    /// The number of scheduled events.
+    pub scheduled: u64,
+}
+
+impl UnsentEvents {
+    /// Counts the events of a slot.
+    pub async fn count(admin: &Admin, slot: &str) -> Result<Self, Error> {
+        Self::query(admin, slot, include_str!("slot/count_events.sql")).await
+    }
+
+    /// Deletes the quarantine rows of a relay that has neither a record nor a slot, and counts the unsent ones. The rows of
+    /// discarded and cancelled events only lose their messages, because a new relay of that name must not send them.
+    pub async fn delete(admin: &Admin, slot: &str) -> Result<Self, Error> {
+        let statement = if SchemaLevel::read(admin).await? >= SchemaLevel::ROUTES {
+            include_str!("slot/delete_events.sql")
+        } else {
+            include_str!("compat/delete_events.sql")
+        };
+        Self::query(admin, slot, statement).await
+    }
+
+    async fn query(admin: &Admin, slot: &str, statement: &str) -> Result<Self, Error> {
+        if !preflight::has_own_table(admin, "quarantine").await? {
+            return Ok(Self::default());
+        }
+        let (what, slot) = ("look for the relay's stored events", [slot]);
+        let found = admin
+            .query_within(what, Operation::Relay, SCAN_TIMEOUT, statement, &text_parameters(&slot))
+            .await?;
+        let count = |column| found[0].get::<_, i64>(column).cast_unsigned();
+        Ok(Self {
+            quarantined: count("quarantined"),
+            waiting: count("waiting"),
+            scheduled: count("scheduled"),
+        })
+    }
 }

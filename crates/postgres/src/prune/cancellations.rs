@@ -5,12 +5,12 @@ use std::fmt::Write as _;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
+use super::outbox::retry_while_locked;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::coverage::full_xid;
-use crate::prune::outbox::retry_while_locked;
 use crate::source;
 use crate::sql::state::FINAL;
 use crate::sql::state::RowState::Cancelled;
@@ -42,7 +42,7 @@ const STORED: &str =
 
 /// Reads how far the relays have come. Call it before a sweep, so that the sweep sees every event that was stored by then.
 async fn horizon(admin: &Admin, target: &RelayTarget) -> Result<Row, Error> {
-    let statement = include_str!("../cancellations/horizon.sql");
+    let statement = include_str!("cancellations/horizon.sql");
     let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
     let parameters: [Parameter<'_>; 1] = [(&tables, Type::TEXT_ARRAY)];
     Ok(admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?.remove(0))
@@ -78,7 +78,7 @@ async fn remaining(admin: &Admin, statement: &str, parameters: &[&str]) -> Resul
     Ok(Remaining { records: count("records"), unexamined: count("unexamined") })
 }
 
-/// The part of [`Admin::prune_cancellations`] that deletes timers.
+/// The part of [`prune_cancellations`] that deletes timers.
 pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaining, Error> {
     let batches = batches(admin, "timer").await?;
     if batches.is_empty() {
@@ -86,18 +86,13 @@ pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaini
     }
     let xid = horizon(admin, target).await?.get::<_, i64>("xid").to_string();
     for (first, end) in &batches {
-        retry_while_locked(
-            admin,
-            WHAT,
-            include_str!("../cancellations/delete_timers.sql"),
-            &[&xid, first, end],
-        )
-        .await?;
+        retry_while_locked(admin, WHAT, include_str!("cancellations/delete_timers.sql"), &[&xid, first, end])
+            .await?;
     }
-    remaining(admin, include_str!("../cancellations/count_timers.sql"), &[&xid]).await
+    remaining(admin, include_str!("cancellations/count_timers.sql"), &[&xid]).await
 }
 
-/// The part of [`Admin::prune_cancellations`] that deletes cancellations.
+/// The part of [`prune_cancellations`] that deletes cancellations.
 pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<Remaining, Error> {
     let batches = batches(admin, "cancellation").await?;
     if batches.is_empty() {

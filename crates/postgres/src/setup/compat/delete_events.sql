@@ -1,4 +1,4 @@
--- Does the same as ../retire/delete.sql for the relay $1, on a schema without the column further.
+-- Does the same as ../slot/delete_events.sql for the relay $1, on a schema without the column further.
 -- Schema: 0 to 1
 with kept as (
   update postrider.quarantine q set body = null, headers = '{}', outbox_row = null, correlation_id = null

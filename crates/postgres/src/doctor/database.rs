@@ -1,0 +1,219 @@
+//! The checks that run their own queries on the database: Postrider's objects, the polling source, colliding message ids,
+//! and the logins of other services.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use postrider_relay::Template;
+
+use super::{Finding, FindingCode};
+use crate::connect::admin::Admin;
+use crate::connect::privileges;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, Reason};
+use crate::preflight::coverage::poller::PollerFacts;
+use crate::sql::quote::{comma_list, literal, quoted};
+use crate::sql::target::{RelayTarget, TableName};
+use crate::{preflight, setup};
+
+/// The unlogged tables among those that hold events, cancellations or positions.
+const UNLOGGED: &str = "
+select c.relname::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+where n.nspname = 'postrider' and c.relname in ('relay', 'quarantine', 'cancellation', 'existing') and c.relpersistence <> 'p'
+order by 1";
+
+/// The most objects that a finding names.
+const NAMES_MAX: usize = 5;
+
+const EXAMINE_POLLING: &str = "examine the polling source";
+/// A backlog is reported once its oldest event has waited this long.
+const BACKLOG_SECONDS: f64 = 60.0;
+/// A transaction that keeps its numbers for this long is not just committing.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
+
+const LACKS_PRIVILEGE: &str = "
+select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'select'), ('captured', 'delete'),
+    ('captured_seq_seq', 'select')) n (name, privilege)
+where not has_table_privilege('postrider.' || name, privilege)";
+
+/// Lists the relays that have triggers but no record, and those other than $1 that are inactive and have a backlog.
+const UNATTENDED: &str = "
+select t.owner from (select distinct owner from postrider.capture_triggers(null)) t, postrider.polling_status(t.owner) status
+where status is null or (t.owner <> $1 and status -> 'leased' = 'false' and status -> 'pending_events' > '0')";
+
+/// If column $3 of table $1.$2 is numeric, returns the source of its values: the `nextval` default, which several
+/// tables can share, or else the table itself.
+const ID_SOURCE: &str = "
+select coalesce(substring(pg_get_expr(d.adbin, d.adrelid) from '^nextval.*'), c.oid::text)
+from pg_class c
+join pg_namespace n on n.oid = c.relnamespace
+join pg_attribute a on a.attrelid = c.oid
+join pg_type t on t.oid = a.atttypid
+left join pg_attrdef d on d.adrelid = c.oid and d.adnum = a.attnum
+where n.nspname = $1 and c.relname = $2 and a.attname = $3 and t.typcategory = 'N'";
+
+/// A login belongs to the databases in which it, or one of its groups other than Postrider's, owns an object or was
+/// granted a privilege. `pg_shdepend` records both for the whole server, and every role may read it.
+const FOREIGN_LOGINS: &str = "
+with uses as materialized (
+    select distinct refobjid as role, case when dbid = 0 then objid else dbid end as database
+    from pg_shdepend
+    where refclassid = 'pg_authid'::regclass and (dbid <> 0 or classid = 'pg_database'::regclass)
+), own_uses as materialized (
+    select u.* from uses u join pg_roles r on r.oid = u.role
+    where r.rolname not in ('postrider_relay', 'postrider_writer', 'postrider_consumer', 'postrider_operator')
+)
+select distinct login.oid::regrole::text
+from pg_database here
+join uses shared on shared.database = here.oid
+join pg_roles parent on parent.oid = shared.role and parent.rolname in ('postrider_writer', 'postrider_consumer')
+join pg_roles login on login.rolcanlogin and not login.rolsuper and pg_has_role(login.oid, parent.oid, 'usage')
+where here.datname = current_database() and has_database_privilege(login.oid, here.oid, 'connect')
+  and (select bool_and(u.database <> here.oid) from own_uses u where pg_has_role(login.oid, u.role, 'usage'))
+order by 1";
+
+/// Reports changes to Postrider's own objects.
+pub(super) async fn schema_findings(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+    let mut findings = Vec::new();
+    for row in admin.query("examine the schema", Operation::Relay, UNLOGGED, &[]).await? {
+        let table = format!("postrider.{}", row.get::<_, &str>(0));
+        let finding = Finding::error(
+            FindingCode::NotDurable,
+            format!("{table} is unlogged"),
+            "a crash or failover would empty it",
+        );
+        findings.push(finding.fix(format!("alter table {table} set logged")));
+    }
+    let changed = setup::changed_objects(admin, target).await?;
+    if !changed.is_empty() {
+        let names = changed[..changed.len().min(NAMES_MAX)].join(", ");
+        let more = if changed.len() > NAMES_MAX { ", …" } else { "" };
+        let what = format!(
+            "objects in the schema postrider are missing, or they or their privileges were changed: {names}{more}"
+        );
+        let why =
+            "the relay or the application's commits can fail; init --dry-run shows what the fix restores";
+        findings.push(Finding::warning(FindingCode::Stop(Reason::NoSchema), what, why).fix("postrider init"));
+    }
+    Ok(findings)
+}
+
+pub(super) async fn lacks_polling_privilege(admin: &Admin) -> Result<bool, Error> {
+    admin.exists(EXAMINE_POLLING, Operation::Poll, LACKS_PRIVILEGE, &[]).await
+}
+
+pub(super) async fn polling_findings(
+    admin: &Admin,
+    target: &RelayTarget,
+    poller: &PollerFacts,
+) -> Result<Vec<Finding>, Error> {
+    let mut findings = Vec::new();
+    if lacks_polling_privilege(admin).await? {
+        let role = quoted(&admin.0.server.user);
+        let what =
+            format!("role {role} lacks a privilege on postrider.poller, postrider.captured or its sequence");
+        let why = "the relay keeps its lease and reads its events there";
+        let grants = privileges::polling_grants(&role);
+        findings.push(Finding::error(FindingCode::MissingRight, what, why).fixes(grants));
+    }
+    if let Err(problem) = poller.check_no_slot(target) {
+        findings.push(Finding::nonfatal(problem));
+    }
+    findings.extend(preflight::polling_warnings(admin).await?.into_iter().map(Finding::nonfatal));
+    if poller.oldest_pending_seconds > BACKLOG_SECONDS {
+        let PollerFacts { pending_events, oldest_pending_seconds, .. } = poller;
+        let what = format!(
+            "{pending_events} {} pending, the oldest for {oldest_pending_seconds:.0} s",
+            if *pending_events == 1 { "event is" } else { "events are" }
+        );
+        let why = "postrider.captured grows while the relay is stopped or falling behind";
+        let fix = if poller.leased { "postrider status" } else { "postrider run" };
+        findings.push(Finding::warning(FindingCode::SlotFilling, what, why).fix(fix));
+    }
+    let before = capture_writers(admin).await?;
+    if !before.is_empty() {
+        tokio::time::sleep(COMMIT_TIME).await;
+        for (_, writer) in capture_writers(admin).await?.iter().filter(|writer| before.contains(writer)) {
+            let what = format!("{writer} has numbered events but has not committed");
+            let why = "later events wait until it commits or rolls back";
+            findings.push(Finding::warning(FindingCode::OpenTransaction, what, why));
+        }
+    }
+    Ok(findings)
+}
+
+/// Reports triggers whose rows no relay reads, whichever source the target uses.
+pub(super) async fn unattended_triggers(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+    if !preflight::has_polling_schema(admin).await? {
+        return Ok(Vec::new());
+    }
+    let rows = admin.query(EXAMINE_POLLING, Operation::Poll, UNATTENDED, &[target.slot()]).await?;
+    let finding = |slot: &str| {
+        let what = format!("triggers capture events for the polling relay {slot}, which is not running");
+        let why = "postrider.captured grows until that relay runs; if it is retired, the fix removes its triggers and \
+            discards its pending events";
+        let fix = format!("select postrider.stop_polling({}, discard_pending => true)", literal(slot));
+        Finding::warning(FindingCode::SlotFilling, what, why).fix(fix)
+    };
+    Ok(rows.iter().map(|row| finding(row.get("owner"))).collect())
+}
+
+async fn capture_writers(admin: &Admin) -> Result<Vec<(String, String)>, Error> {
+    let statement = "select key, value from jsonb_each_text(postrider.capture_writers())";
+    let rows = admin.query(EXAMINE_POLLING, Operation::Poll, statement, &[]).await?;
+    Ok(rows.iter().map(|row| (row.get("key"), row.get("value"))).collect())
+}
+
+/// Returns a warning for each `message.id` template that can give rows of different tables the same id. An inbox
+/// would treat their events as duplicates.
+pub async fn check_message_ids(admin: &Admin, target: &RelayTarget) -> Result<Vec<Finding>, Error> {
+    if target.tables().len() < 2 {
+        return Ok(Vec::new());
+    }
+    let (column, templates) = target.message_ids();
+    let mut sources: Vec<(&TableName, String)> = Vec::new();
+    for table in target.tables() {
+        let parameters = [&*table.schema, &table.table, column];
+        let rows = admin.query("inspect the id column", Operation::Relay, ID_SOURCE, &parameters).await?;
+        sources.extend(rows.first().map(|row| (table, row.get(0))));
+    }
+    let findings = templates.iter().enumerate().filter_map(|(route, template)| {
+        let tables = colliding_tables(&sources, template);
+        (!tables.is_empty()).then(|| collision_finding(&comma_list(tables), route, template))
+    });
+    Ok(findings.collect())
+}
+
+fn colliding_tables(sources: &[(&TableName, String)], template: &Template) -> BTreeSet<String> {
+    if !template.uses("id") || template.uses("position") {
+        return BTreeSet::new();
+    }
+    let distinguishes = |a: &TableName, b: &TableName| {
+        (template.uses("schema") && a.schema != b.schema) || (template.uses("table") && a.table != b.table)
+    };
+    let colliding = sources.iter().filter(|(table, source)| {
+        sources.iter().any(|(other, other_source)| source != other_source && !distinguishes(table, other))
+    });
+    colliding.map(|(table, _)| table.to_string()).collect()
+}
+
+/// `route` counts the `[[route]]` sections from 1. The default message is 0.
+fn collision_finding(tables: &str, route: usize, template: &Template) -> Finding {
+    let scope = if route == 0 { String::new() } else { format!(" in [[route]] number {route}") };
+    let what =
+        format!("the tables {tables} number their rows independently, so their message ids collide{scope}");
+    let why =
+        "an inbox drops or parks the second event with an id; a shared sequence or a uuid column avoids this";
+    // A table prefix would break consumers that need a UUID.
+    let fix = (!template.to_string().contains("|uuid"))
+        .then(|| format!("set message.id = \"{{schema}}.{{table}}/{template}\"{scope}"));
+    Finding::warning(FindingCode::MessageIdCollision, what, why).fixes(fix)
+}
+
+/// Lists the writers and consumers that may connect to this database, but belong only to others. They reach its events
+/// through the roles that a server's databases share.
+pub async fn foreign_logins(admin: &Admin) -> Result<Vec<String>, Error> {
+    let rows =
+        admin.query("look for logins of other databases", Operation::Relay, FOREIGN_LOGINS, &[]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
