@@ -3,6 +3,7 @@
 #![expect(missing_docs, reason = "each deprecation note names the documented item")]
 
 mod admin;
+mod operations;
 mod recovery;
 
 use std::time::Duration;
@@ -12,10 +13,12 @@ use postrider_relay::{Columns, Frame, Lsn, OperatorAction};
 use crate::{
     Admin, Backfill, BackfillProgress, BackfillReader, Checkpoint, DeliveredBefore, DeliveredXid, Error,
     EventResult, FatalProblem, Filter, Finding, FindingCode, Inspection, Progress, RelayRow, RelayTarget,
-    Replay, ReplayPlan, RequestProgress, ResultCount, SlotOptions, SlotStream, SubmittedRequest, Totals,
+    ReplayPlan, RequestProgress, ResultCount, SlotOptions, SlotStream, SubmittedRequest, Totals,
     UnsendableLock,
 };
 use crate::{operator, preflight, prune, setup, source};
+
+pub use operations::Replay;
 
 #[deprecated(note = "renamed to `RelayTarget`")]
 pub type Subject = RelayTarget;
@@ -162,7 +165,7 @@ impl Admin {
         columns: &Columns,
         replay: &Replay,
     ) -> Result<ReplayPlan, Error> {
-        operator::plan_replay(self, target, columns, replay).await
+        operations::plan_replay(self, target, columns, replay).await
     }
     #[deprecated(note = "renamed to `unsendable_lock`")]
     pub async fn waits(&self, slot: &str) -> Result<Option<UnsendableLock>, Error> {

@@ -38,11 +38,11 @@ pub use connect::server::Server;
 pub use connect::session_settings::{LEFT as LEFT_SETTINGS, pinned as pinned_settings};
 pub use doctor::{Finding, FindingCode, Severity};
 pub use error::{Error, FatalProblem, Reason};
+pub use operator::events::Payloads;
 pub use operator::filter::Filter;
 pub use operator::inbox_rows::{InboxFilter, InboxRecord, InboxRow};
-pub use operator::payload::Payloads;
 pub use operator::quarantine_view::{MessageRest, ParkedEvent, ParkedMessage, Totals, Undelivered};
-pub use operator::replay::{Replay, plan::ReplayPlan};
+pub use operator::replay::ReplayPlan;
 pub use operator::requests::{EventResult, RequestProgress, ResultCount, SubmittedRequest};
 pub use operator::table_sample::{TableColumn, TableSample, TypeClass};
 pub use postrider_credentials::libpq::UrlError;
@@ -82,23 +82,20 @@ pub use sql::target::{NameError, RelayTarget, TableName, Uuids};
 /// What only Postrider's own crates need. These items can change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::doctor::features::Feature;
-    pub use crate::doctor::rehearsal::{Rehearsal, Workload};
+    pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};
     pub use crate::operator::deferred;
     pub use crate::operator::events::{EventFilter, OutboxRow};
-    pub use crate::operator::find::{FoundEvents, FoundRow, RowProof};
-    pub use crate::operator::replay::ReplayTo;
+    pub use crate::operator::find::{FoundEvents, FoundRow, RowProof, Skipped};
     pub use crate::operator::replay::control::ReplaySupport;
-    pub use crate::operator::replay::location::RowLocation;
+    pub use crate::operator::replay::{ReplayTo, RowLocation};
     pub use crate::operator::requests::decision::Withdrawal;
-    pub use crate::operator::retire::UnsentEvents;
     pub use crate::operator::scheduled::Cancellation;
-    pub use crate::operator::skipped::Skipped;
     pub use crate::operator::stored_events::StoredEvent;
-    pub use crate::prune::activity::Activity;
-    pub use crate::prune::delivered::cancellations::Remaining;
+    pub use crate::prune::Activity;
+    pub use crate::prune::cancellations::Remaining;
     pub use crate::quarantine::rewrite::RebuiltMessage;
-    pub use crate::setup::other_tools::PublishedTables;
+    pub use crate::setup::init::PublishedTables;
+    pub use crate::setup::slot::UnsentEvents;
     pub use crate::sql::state::RowState;
 
     pub mod preflight {

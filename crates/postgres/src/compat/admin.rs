@@ -2,6 +2,7 @@
 
 use postrider_relay::{Columns, Lsn, OperatorAction, Position, RowFilter};
 
+use super::operations;
 use crate::{
     Admin, AdvanceTo, Backfill, BackfillProgress, Continuity, DeliveredXid, Error, EventResult, Filter,
     Finding, Gap, InboxFilter, InboxRecord, InboxRow, Inspection, ParkedEvent, ParkedMessage, Payloads,
@@ -159,7 +160,7 @@ impl Admin {
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        setup::init(self, target, options, on_progress).await
+        setup::init_with_backfill(self, target, options, None, on_progress).await
     }
 
     /// Like [`Self::init`], but also prepares a backfill of the rows that are older than the slot. Those rows
@@ -176,7 +177,7 @@ impl Admin {
 
     /// Lists the steps of [`Self::init_roles`] without running them.
     pub async fn roles_plan(&self, target: &RelayTarget) -> Result<Vec<Planned>, Error> {
-        setup::roles_plan(self, target).await
+        setup::roles_plan_for(self, target, Source::Wal).await
     }
 
     /// Like [`Self::roles_plan`], for a database in which `source` is yet to be installed.
@@ -285,7 +286,7 @@ impl Admin {
 
     /// Deletes one batch and returns its size. Fails if the age is inside a consumer's duplicate window.
     pub async fn inbox_prune(&self, rows: &Prunable) -> Result<u64, Error> {
-        prune::inbox_prune(self, rows).await
+        prune::inbox::delete_batch(self, rows, &mut None).await
     }
 
     /// Marks the delivered rows that match `filter`, and returns their number. Use a dedicated connection, and
@@ -415,12 +416,12 @@ impl Admin {
         columns: &Columns,
         replay: &Replay,
     ) -> Result<ReplayPlan, Error> {
-        operator::plan_replay(self, target, columns, replay).await
+        operations::plan_replay(self, target, columns, replay).await
     }
 
     /// Removes the rows that `filter` rejects from the plan, and returns their number.
     pub async fn filter_replay(&self, plan: &mut ReplayPlan, filter: &RowFilter) -> Result<usize, Error> {
-        operator::filter_replay(self, plan, filter).await
+        plan.apply_filter(self, filter, &mut |_| {}).await
     }
 
     /// Submits the replay requests, optionally overriding the exchange. `on_progress` receives the number
@@ -435,12 +436,12 @@ impl Admin {
         exchange: Option<&str>,
         on_progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(u64, Lsn), Error> {
-        operator::replay(self, target, plan, exchange, on_progress).await
+        operations::replay(self, target, plan, exchange, on_progress).await
     }
 
     /// Counts the replayed events that were quarantined at or after this position.
     pub async fn replays_parked(&self, target: &RelayTarget, since: Lsn) -> Result<u64, Error> {
-        operator::replays_parked(self, target, since).await
+        operations::replays_parked(self, target, since).await
     }
 
     /// Checks that a relay would receive requests: the slot is usable, and the publication includes

@@ -8,7 +8,7 @@ use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
-use crate::operator::spellings::{aggregate_spellings, id_spellings};
+use crate::operator::{aggregate_spellings, id_spellings};
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;

@@ -8,7 +8,7 @@ use tokio_postgres::types::Type;
 use super::events::{EventFilter, unix_us};
 use super::filter::{Condition, Filter};
 use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
-use super::spellings::{aggregate_spellings, id_spellings};
+use super::{aggregate_spellings, id_spellings};
 use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
