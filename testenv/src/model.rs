@@ -22,22 +22,21 @@ mod pairs;
 mod reference;
 mod step;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 
 use self::driver::{Clusters, Driver};
-use self::reference::Model;
-use self::step::{DatabaseAction, Shape, Step};
+use self::reference::{Model, Wait};
+use self::step::{Shape, Step};
 use crate::LIMIT;
 
 pub use generate::Generator;
 pub use pairs::Pairs;
 pub use step::Sequence;
-
-const FALL_DUE: Step = Step::Database(DatabaseAction::FallDue);
 
 /// The delay of scheduled events that do not fall due during their sequence.
 const NEVER: Duration = Duration::from_secs(24 * 60 * 60);
@@ -54,6 +53,36 @@ pub struct Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}\nAfter the last step, {}", self.sequence, self.difference)
+    }
+}
+
+/// How the steps with several outcomes have ended.
+#[derive(Clone, Debug, Default)]
+pub struct Races {
+    /// For each kind of step, how many had several outcomes, and how many of those did not have the first.
+    steps: BTreeMap<&'static str, [u64; 2]>,
+    /// The steps that the outcome of an earlier one has ruled out.
+    skipped: u64,
+}
+
+impl Races {
+    /// Adds the counts of another runner.
+    pub fn add(&mut self, other: &Self) {
+        for (kind, [all, others]) in &other.steps {
+            let counts = self.steps.entry(kind).or_default();
+            *counts = [counts[0] + all, counts[1] + others];
+        }
+        self.skipped += other.skipped;
+    }
+}
+
+impl fmt::Display for Races {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Steps with several outcomes, and how many of them did not end in the model's first:")?;
+        for (kind, [all, others]) in &self.steps {
+            writeln!(f, "{all:>9} {others:>5}  {kind}")?;
+        }
+        write!(f, "{} steps were skipped because of the outcome of an earlier one", self.skipped)
     }
 }
 
@@ -75,6 +104,8 @@ pub struct Runner {
     pub patience: Duration,
     /// The time that is reserved for each step between the scheduling of an event and its due time.
     step_time: Duration,
+    /// The races of all sequences so far.
+    pub races: Races,
 }
 
 impl Runner {
@@ -86,10 +117,12 @@ impl Runner {
             clusters: Clusters::start().await?,
             patience: LIMIT,
             step_time: Duration::from_secs(2),
+            races: Races::default(),
         })
     }
 
     /// Runs a sequence. An error means that it could not be set up, or that the model refuses one of its steps.
+    /// After a step with several outcomes, a step that the model refuses is skipped instead.
     ///
     /// Scheduled events fall due by the real clock. If the steps before their `fall-due` step take too long, the run
     /// proves nothing and is repeated with a later due time.
@@ -132,37 +165,70 @@ impl Runner {
 
     async fn attempt(&mut self, sequence: &Sequence, step_time: Duration) -> Result<Outcome> {
         let Sequence { setup, steps } = sequence;
-        let mut model = Model::new(setup.clone());
+        let model = Model::new(setup.clone());
         let driver =
             Driver::start(&mut self.clusters, &self.amqp_url, &self.binary, &model, self.patience).await;
         let mut driver = driver.with_context(|| format!("prepare `{setup}`"))?;
         let (mut outcome, mut due) = (Outcome::Passed, None);
+        // The system may be in any of these states. There are several if no command shows how a race has ended.
+        let (mut models, mut has_raced) = (vec![model], false);
         for (at, &step) in steps.iter().enumerate() {
-            model = model
-                .after(step)
-                .with_context(|| format!("apply step {} to the model: it refuses `{step}`", at + 1))?;
+            let Some((outcomes, wait)) = outcomes(&models, step) else {
+                ensure!(has_raced, "apply step {} to the model: it refuses `{step}`", at + 1);
+                self.races.skipped += 1;
+                if step.reaches_due_time() && due.is_some() {
+                    // The events would fall due during a later step, without the model's knowledge.
+                    self.races.skipped += (steps.len() - at - 1) as u64;
+                    break;
+                }
+                continue;
+            };
             if due.is_none() && matches!(step, Step::Emit(Shape::Later | Shape::Timer, ..)) {
-                let distance = steps[at..].iter().position(|&later| later == FALL_DUE);
+                let distance = steps[at..].iter().position(|later| later.reaches_due_time());
                 let delay = distance.map_or(NEVER, |distance| {
                     step_time.saturating_mul(distance.try_into().unwrap_or(u32::MAX))
                 });
                 due = Some(SystemTime::now() + delay);
             }
             let time = due.unwrap_or_else(SystemTime::now);
-            let result = driver.step(step, &model, time).await;
-            due = due.filter(|_| step != FALL_DUE);
+            let first = (outcomes.len() > 1).then(|| outcomes[0].clone());
+            let result = driver.step(step, outcomes, wait, time).await;
+            due = due.filter(|_| !step.reaches_due_time());
             if due.is_some_and(|due| due <= SystemTime::now()) {
                 outcome = Outcome::TooSlow(at);
                 break;
             }
-            if let Err(error) = result {
-                let sequence = Sequence { setup: setup.clone(), steps: steps[..=at].to_vec() };
-                outcome =
-                    Outcome::Failed(Failure { sequence, difference: format!("{error:#}{}", driver.logs()) });
-                break;
+            models = match result {
+                Ok(models) => models,
+                Err(error) => {
+                    let sequence = Sequence { setup: setup.clone(), steps: steps[..=at].to_vec() };
+                    outcome = Outcome::Failed(Failure {
+                        sequence,
+                        difference: format!("{error:#}{}", driver.logs()),
+                    });
+                    break;
+                }
+            };
+            if let Some(first) = first {
+                let [all, others] = self.races.steps.entry(step.kind()).or_default();
+                (*all, *others, has_raced) = (*all + 1, *others + u64::from(models[0] != first), true);
             }
         }
         driver.finish().await?;
         Ok(outcome)
     }
+}
+
+/// The outcomes of `step` in any of `models`, and how long its command waits. `None` means that the step is refused.
+fn outcomes(models: &[Model], step: Step) -> Option<(Vec<Model>, Wait)> {
+    let mut all = Vec::new();
+    for model in models {
+        for outcome in model.outcomes(step).ok()? {
+            if !all.contains(&outcome) {
+                all.push(outcome);
+            }
+        }
+    }
+    let wait = Wait::common(&all).ok()?;
+    Some((all, wait))
 }

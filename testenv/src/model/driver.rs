@@ -7,17 +7,20 @@ mod commands;
 mod compare;
 mod database;
 mod queues;
+mod races;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde_json::Value;
 use tokio::time::sleep;
 
+use self::compare::keep_possible;
 use self::database::{ADMIN, OPERATOR, OWN_SETTINGS, OWN_TABLE, Outbox, RELAY, WRITER};
 use self::queues::Queues;
-use super::reference::{EventId, Message, Model, OrderKey};
+use super::reference::{EventId, Message, Model, Wait};
 use super::step::{
     Aggregate, DatabaseAction, Feature, Label, QueueAction, RelayAction, RelayName, Route, RowAction, Scope,
     Setup, Shape, Step, Table,
@@ -37,16 +40,35 @@ struct Deployment {
     name: RelayName,
     /// The configuration without `postgres.url`.
     program: Program,
+    /// The active relay.
     process: Option<Relay>,
+    standby: Option<Relay>,
     queues: Queues,
-    /// The messages that have yet to arrive.
-    awaited: Vec<(Message, Option<OrderKey>)>,
-    /// The messages that may arrive again.
+    /// The messages that may arrive again because of an earlier step.
     repeats: BTreeSet<Message>,
     /// The events that have arrived, other than by a replay.
     arrived: BTreeSet<EventId>,
     /// `None` if the positions may have changed.
     listed: Option<Listed>,
+}
+
+impl Deployment {
+    /// Finds out which of two processes is the standby. They compete for the slot whenever both have to reconnect.
+    async fn find_active(&mut self, limit: Duration) -> Result<()> {
+        let (Some(active), Some(standby)) = (&mut self.process, &mut self.standby) else { return Ok(()) };
+        let is_standby = async |process: &Relay| {
+            let page = process.get("/readyz").await?;
+            anyhow::Ok(serde_json::from_str::<Value>(&page.body)?["reason"] == "standby")
+        };
+        let have_swapped = eventually("exactly one relay to be the standby", limit, async || {
+            let answers = (is_standby(active).await?, is_standby(standby).await?);
+            Ok((answers.0 != answers.1).then_some(answers.0))
+        });
+        if have_swapped.await? {
+            std::mem::swap(active, standby);
+        }
+        Ok(())
+    }
 }
 
 /// What `quarantine list` and `scheduled list` showed when they last agreed with the model.
@@ -65,6 +87,8 @@ pub(super) struct Driver<'a> {
     writer: Sql,
     deployments: Vec<Deployment>,
     ids: BTreeMap<EventId, String>,
+    /// The ids of the unrelated events that the current step has written.
+    traffic: Vec<String>,
     /// How long the system may take to do what the model has done.
     patience: Duration,
 }
@@ -87,21 +111,21 @@ impl<'a> Driver<'a> {
             let program = configure(Program::new(binary), &setup, name)
                 .set("rabbitmq.url", amqp_url)
                 .set("rabbitmq.exchange", &queues.exchange);
-            let (awaited, repeats, arrived, listed) = Default::default();
+            let (repeats, arrived, listed) = Default::default();
             deployments.push(Deployment {
                 name,
                 program,
                 process: None,
+                standby: None,
                 queues,
-                awaited,
                 repeats,
                 arrived,
                 listed,
             });
         }
         let outbox = Outbox::of(&setup);
-        let mut driver =
-            Self { clusters, setup, outbox, admin, writer, deployments, ids: BTreeMap::new(), patience };
+        let (ids, traffic) = Default::default();
+        let mut driver = Self { clusters, setup, outbox, admin, writer, deployments, ids, traffic, patience };
         match driver.setup.table {
             Table::Standard => {}
             Table::Own => driver.admin.batch_execute(OWN_TABLE).await?,
@@ -126,7 +150,7 @@ impl<'a> Driver<'a> {
     /// Ends the relays and deletes the queues.
     pub(super) async fn finish(mut self) -> Result<()> {
         for deployment in &mut self.deployments {
-            deployment.process = None;
+            (deployment.standby, deployment.process) = (None, None);
             deployment.queues.delete().await?;
         }
         Ok(())
@@ -142,9 +166,17 @@ impl<'a> Driver<'a> {
         self.deployments.iter().filter_map(log).collect()
     }
 
-    /// Performs a step and compares the result with `model`, which is the model after that step. `due` is the due
-    /// time that the next `fall-due` step waits for.
-    pub(super) async fn step(&mut self, step: Step, model: &Model, due: SystemTime) -> Result<()> {
+    /// Performs a step, and returns those of its `outcomes` that agree with the result. `wait` suits all of them, and
+    /// `due` is the due time that the next `fall-due` step waits for.
+    pub(super) async fn step(
+        &mut self,
+        step: Step,
+        mut outcomes: Vec<Model>,
+        wait: Wait,
+        due: SystemTime,
+    ) -> Result<Vec<Model>> {
+        // No race changes the configuration or the events that a step writes, so any outcome can describe those.
+        let (model, mut finished) = (&outcomes[0], None);
         match step {
             Step::Emit(shape, label, aggregate, route) => {
                 self.emit(shape, label, aggregate, route, model, due).await?;
@@ -157,24 +189,35 @@ impl<'a> Driver<'a> {
                 );
                 self.writer.batch_execute(&call).await?;
             }
+            Step::Database(DatabaseAction::Prune) => finished = Some(self.prune().run().await?),
             Step::Database(action) => self.change_database(action, model, due).await?,
-            Step::Queue(action, relay, route) => {
-                self.deployments[relay as usize].queues.change(action, route).await?;
-                if action == QueueAction::Bind {
-                    // For this long after its last failure, a route's events are quarantined without an attempt.
-                    sleep(2 * RETRY_MAX).await;
-                }
-            }
+            Step::Queue(action, relay, route) => self.change_queue(action, relay, route).await?,
             Step::Relay(action, relay) => self.change_relay(action, relay, model).await?,
             Step::Request(request, relay, selector) => {
-                self.request(request, relay, selector, &model.report).await?;
+                finished = Some(self.request(request, relay, selector, wait)?.run().await?);
             }
             Step::Replay(mode, relay, selector) => {
-                self.replay(mode, relay, selector, &model.report).await?;
+                finished = Some(self.replay(mode, relay, selector, wait).await?)
             }
-            Step::Erase(selector) => self.erase(selector, &model.report).await?,
+            Step::Erase(selector) => finished = Some(self.erase(selector, wait).run().await?),
+            Step::During(decision, relay, selector, activity) => {
+                finished = Some(
+                    Box::pin(self.decide_during((decision, relay, selector), activity, wait, due)).await?,
+                );
+            }
         }
-        self.compare(model).await
+        let Some(finished) = finished else { return self.compare(outcomes).await };
+        keep_possible(&mut outcomes, |model| finished.check(&model.report, self.outbox.table))?;
+        self.compare(outcomes).await.map_err(|error| anyhow!("{error:#}\n{finished}"))
+    }
+
+    async fn change_queue(&mut self, action: QueueAction, name: RelayName, route: Route) -> Result<()> {
+        self.deployments[name as usize].queues.change(action, route).await?;
+        if action == QueueAction::Bind {
+            // For this long after its last failure, a route's events are quarantined without an attempt.
+            sleep(2 * RETRY_MAX).await;
+        }
+        Ok(())
     }
 
     fn program(&self, name: RelayName, role: &str) -> Program {
@@ -279,7 +322,7 @@ impl<'a> Driver<'a> {
                     format!("alter table {table} alter event_version type integer using event_version + 0");
                 self.admin.batch_execute(&alter).await?;
             }
-            DatabaseAction::Prune => self.prune(&model.report).await?,
+            DatabaseAction::Prune => unreachable!("the step runs this command, because it has a report"),
             DatabaseAction::Crash => {
                 self.clusters.crash().await?;
                 self.reconnect().await?;
@@ -325,14 +368,9 @@ impl<'a> Driver<'a> {
         let (disable, enable) = (trigger("disable"), trigger("enable always"));
         match action {
             RelayAction::Kill => return self.kill(name).await,
-            RelayAction::Takeover => {
-                let mut standby = self.relay_program(name).run()?;
-                standby.wait_reason("standby", self.patience).await?;
-                let deployment = &mut self.deployments[name as usize];
-                // Dropping the active relay kills it.
-                return deployment.process.insert(standby).wait_ready(self.patience).await.map(drop);
-            }
+            RelayAction::Takeover => return self.take_over(name).await,
             RelayAction::Stop => {
+                self.deployments[name as usize].standby = None;
                 let process = self.deployments[name as usize].process.as_mut().context("find the relay")?;
                 let status = process.terminate(LIMIT).await?;
                 ensure!(status.success(), "stop the relay: it has ended with {status}");
@@ -387,11 +425,39 @@ impl<'a> Driver<'a> {
         eventually("the gaps to be closed", self.patience, async || {
             Ok(self.admin.query_one(is_repaired, &[&name.word()]).await?.get::<_, bool>(0).then_some(()))
         })
-        .await
+        .await?;
+        if self.setup.has(Feature::Standby) {
+            if model.relay(name).is_halted() {
+                let process = self.deployments[name as usize].process.as_mut().context("find the relay")?;
+                process.wait_reason("held", self.patience).await?;
+            }
+            self.start_standby(name).await?;
+        }
+        Ok(())
     }
 
-    /// Kills the relay if it is running, and waits until PostgreSQL has noticed.
+    async fn start_standby(&mut self, name: RelayName) -> Result<()> {
+        let standby = self.relay_program(name).run()?;
+        self.deployments[name as usize].standby.insert(standby).wait_reason("standby", self.patience).await
+    }
+
+    async fn take_over(&mut self, name: RelayName) -> Result<()> {
+        if !self.setup.has(Feature::Standby) {
+            self.start_standby(name).await?;
+        }
+        let deployment = &mut self.deployments[name as usize];
+        let standby = deployment.standby.take().context("find the standby relay")?;
+        // Dropping the active relay kills it.
+        deployment.process.insert(standby).wait_ready(self.patience).await?;
+        if self.setup.has(Feature::Standby) {
+            self.start_standby(name).await?;
+        }
+        Ok(())
+    }
+
+    /// Kills the relay and its standby if they are running, and waits until PostgreSQL has noticed.
     async fn kill(&mut self, name: RelayName) -> Result<()> {
+        self.deployments[name as usize].standby = None;
         if self.deployments[name as usize].process.take().is_some() {
             Slot::wait_free(&self.admin, name.word(), LIMIT).await?;
         }
@@ -435,6 +501,9 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
         settings.push(("outbox.ordered", "false"));
     } else if setup.table == Table::Own {
         settings.push(("outbox.aggregate_id", "customer"));
+    }
+    if setup.has(Feature::AutoRetry) {
+        settings.push(("quarantine.auto_retry", "true"));
     }
     if setup.has(Feature::Filter) {
         settings.push(("outbox.only", "live=true"));

@@ -2,6 +2,9 @@
 //!
 //! Sequences have few events and two aggregates, so that steps meet on the same event. A step is more likely if it
 //! changes something, and if it completes a pair of steps that the run has not applied yet.
+//!
+//! After a step with several outcomes, the generator continues from the first one. The real system may take another,
+//! and the runner then skips the steps that have become impossible.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,7 +19,7 @@ use proptest_state_machine::Sequential;
 use super::pairs::{History, Pairs};
 use super::reference::{Model, Process, Refusal};
 use super::step::{
-    DatabaseAction, Feature, QueueAction, RelayAction, Scope, Sequence, Setup, Shape, Step, Table,
+    Activity, DatabaseAction, Feature, QueueAction, RelayAction, Scope, Sequence, Setup, Shape, Step, Table,
 };
 use crate::source::Source;
 
@@ -25,7 +28,7 @@ const STEPS: usize = 30;
 /// The number of steps that write events.
 const LABELS_MAX: usize = 6;
 
-/// How often each case that has several correct results has kept a step from being chosen.
+/// How often each case that the model cannot check has kept a step from being chosen.
 type Undetermined = Mutex<BTreeMap<&'static str, u64>>;
 
 /// An endless series of sequences that depends only on the seed.
@@ -49,7 +52,7 @@ impl Generator {
         }
     }
 
-    /// The cases in which the manual allows several results, each with the number of steps that were left out for it.
+    /// The cases that the model cannot check, each with the number of steps that were left out for it.
     pub fn undetermined(&self) -> BTreeMap<&'static str, u64> {
         self.undetermined.lock().expect("no thread has panicked").clone()
     }
@@ -95,8 +98,8 @@ fn setups() -> impl Strategy<Value = Setup> {
     (sources, select(Table::ALL), select(scopes.to_vec()), draws).prop_map(|(source, table, scope, draws)| {
         let setup = Setup { source, table, scope, features: Vec::new() };
         let tenths = |feature| match feature {
-            Feature::Spilling | Feature::Filter => 5,
-            Feature::TwoRelays | Feature::OldRow => 3,
+            Feature::Spilling | Feature::Filter | Feature::AutoRetry => 5,
+            Feature::TwoRelays | Feature::OldRow | Feature::Standby => 3,
             Feature::Unordered => 2,
         };
         let chosen = Feature::ALL
@@ -122,15 +125,16 @@ fn steps(
         if without.iter().any(|kind| kind == step.kind()) {
             continue;
         }
-        let result = model.try_step(step);
+        let result = model.outcomes(step);
         if let Err(Refusal::Undetermined(case)) = result {
             *undetermined.lock().expect("no thread has panicked").entry(case).or_default() += 1;
         }
-        if let Ok(after) = result {
+        if let Ok(outcomes) = result {
+            let after = &outcomes[0];
             let new_pairs =
-                history.pairs(step, &after).into_iter().filter(|&pair| !pairs.contains(pair)).count();
+                history.pairs(step, after).into_iter().filter(|&pair| !pairs.contains(pair)).count();
             let novelty = [1, 2, 3, 4][new_pairs.min(3)];
-            kinds.entry(step.kind()).or_default().push((weight(model, step, &after) * novelty, step));
+            kinds.entry(step.kind()).or_default().push((weight(model, step, &outcomes) * novelty, step));
         }
     }
     let kinds = kinds.into_values().map(|steps| {
@@ -141,7 +145,7 @@ fn steps(
     Union::new_weighted(kinds.collect()).boxed()
 }
 
-fn weight(model: &Model, step: Step, after: &Model) -> u32 {
+fn weight(model: &Model, step: Step, outcomes: &[Model]) -> u32 {
     let labels = model.labels().len();
     let is_down = |&name| model.relay(name).process != Process::Running;
     match step {
@@ -151,7 +155,11 @@ fn weight(model: &Model, step: Step, after: &Model) -> u32 {
         Step::Emit(..) => 40,
         // Events are stored only if their queue fails first.
         Step::Queue(QueueAction::Unbind | QueueAction::Fill, ..) if labels == 0 => 300,
-        _ if after.touched.is_empty() => 1,
+        _ if outcomes[0].touched.is_empty() => 1,
+        Step::During(.., Activity::Emit(..)) if labels >= LABELS_MAX => 1,
+        Step::During(.., Activity::Emit(..)) => 15,
+        Step::During(..) if outcomes.len() > 1 => 120,
+        Step::During(..) => 40,
         Step::Request(..) | Step::Queue(QueueAction::Bind | QueueAction::Drain, ..) => 80,
         Step::Relay(RelayAction::Start | RelayAction::Recover | RelayAction::AutoRecover, _) => 100,
         Step::Relay(RelayAction::Forget | RelayAction::Dismiss, _) => 50,
@@ -211,17 +219,6 @@ mod tests {
         assert_eq!(sequence.steps.len(), STEPS);
         assert_eq!(Generator::new(1, &[]).sequence().unwrap(), sequence);
         assert_eq!(sequence.to_string().parse::<Sequence>().unwrap(), sequence);
-    }
-
-    #[test]
-    fn a_late_cancellation_is_left_out_unless_the_event_was_sent() {
-        let last_is_kept = |steps: &str| {
-            let text = format!("setup wal standard scope-key\nschedule 1 order/a paid\n{steps}");
-            let Sequence { setup, steps } = text.parse().unwrap();
-            accepted(setup, steps.iter().copied()).steps == steps
-        };
-        assert!(last_is_kept("fall-due\nstop first\ncancel 1"));
-        assert!(!last_is_kept("stop first\nfall-due\ncancel 1"));
     }
 
     #[test]

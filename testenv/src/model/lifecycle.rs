@@ -76,6 +76,11 @@ impl State {
         )
     }
 
+    /// Whether the event is undelivered and has a row in `postrider.quarantine`.
+    pub(super) fn is_stored(self) -> bool {
+        self.is_undelivered() && self != Self::Outstanding
+    }
+
     /// The state that `find` prints if the relay is running and has acknowledged all that it can.
     pub(super) fn found_as(self) -> &'static str {
         match self {

@@ -55,10 +55,10 @@ impl fmt::Display for Pairs {
         }
         // These steps only create events, so they cannot be the second of a pair.
         let seconds: Vec<_> = (1..).zip(&kinds).filter(|(_, kind)| !kind.starts_with("emit")).collect();
-        write!(f, "{:24}", "first step, then:")?;
+        write!(f, "{:27}", "first step, then:")?;
         seconds.iter().try_for_each(|(number, _)| write!(f, "{number:3}"))?;
         for (number, &first) in (1..).zip(&kinds) {
-            write!(f, "\n{number:2} {first:21}")?;
+            write!(f, "\n{number:2} {first:24}")?;
             for (_, second) in &seconds {
                 f.write_str(if self.contains((first, second)) { "  x" } else { "  ." })?;
             }

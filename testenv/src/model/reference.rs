@@ -1,25 +1,32 @@
 //! The reference model: the state of every event, and what the queues must receive.
 //!
-//! The model follows the manual. It describes the system once the relays have done all that they can, and it refuses a
-//! step whose result would depend on timing. A sequence that it accepts therefore has exactly one correct result.
+//! The model follows the manual. It describes the system once the relays have done all that they can. If that depends
+//! on timing, a step has several outcomes, and each of them says what the command reports and what the queues receive.
 
+mod auto_retry;
+mod choices;
 mod commands;
+mod races;
 mod refusal;
 mod relay;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use self::refusal::{Accepted, determined, possible};
+use self::choices::Choices;
+use self::refusal::{Accepted, TOO_MANY_OUTCOMES, determined, possible};
 use super::lifecycle::{Command, State};
 use super::step::{
-    Aggregate, DatabaseAction, Feature, Label, MANY, QueueAction, RelayAction, RelayName, Replay, Route,
-    RowAction, Scope, Setup, Shape, Step, Table,
+    Aggregate, DatabaseAction, Feature, Label, MANY, QueueAction, RelayAction, RelayName, Replay, Request,
+    Route, RowAction, Scope, Setup, Shape, Step, Table,
 };
 use crate::source::Source;
 
 pub(super) use refusal::Refusal;
-pub(super) use relay::{Item, Message, OrderKey, Process, Relay};
+pub(super) use relay::{Item, Message, Process, Relay};
+
+/// The greatest number of ways in which the model applies one step.
+const OUTCOMES_MAX: usize = 128;
 
 /// An event's label, and its number among the events of that label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +82,18 @@ pub(super) enum Wait {
     /// For a second, because the relay cannot finish.
     Briefly,
     No,
+    /// The command selects nothing, so it ends at once with any limit.
+    Needless,
+}
+
+impl Wait {
+    /// The limit that suits each of these outcomes of a step.
+    pub(super) fn common(outcomes: &[Model]) -> Accepted<Self> {
+        let mut waits = outcomes.iter().map(|model| model.report.wait).filter(|&wait| wait != Self::Needless);
+        let first = waits.next().unwrap_or(Self::Needless);
+        determined(waits.all(|wait| wait == first), "a race that decides whether the command can finish")?;
+        Ok(first)
+    }
 }
 
 /// What the command of a step must report.
@@ -83,7 +102,7 @@ pub(super) struct Report {
     pub(super) wait: Wait,
     /// Whether it must exit with 1 instead of 0, or `None` if both are correct.
     pub(super) fails: Option<bool>,
-    /// Numbers in its JSON output, by JSON pointer.
+    /// Numbers in its JSON output, by JSON pointer. Pointers that are joined by ` + ` stand for their sum.
     pub(super) counts: Vec<(&'static str, usize)>,
     /// A word that its notices must contain.
     pub(super) warning: Option<&'static str>,
@@ -102,6 +121,8 @@ pub(super) struct Model {
     pub(super) report: Report,
     /// The events to which the last step was applied.
     pub(super) touched: BTreeSet<Label>,
+    /// How the races of the current step end. It is empty between two steps.
+    choices: Choices,
 }
 
 impl Model {
@@ -115,6 +136,7 @@ impl Model {
             may_have_changed_rows: false,
             report: Report::default(),
             touched: BTreeSet::new(),
+            choices: Choices::default(),
         };
         if model.setup.has(Feature::OldRow) {
             model.insert(Shape::Plain, EventId(0, 0), Aggregate::A, Route::Placed);
@@ -134,15 +156,29 @@ impl Model {
         self.events.keys().filter(|id| id.1 == 0).map(|id| id.0).collect()
     }
 
-    /// Returns the model after `step`, or `None` if the step is impossible or its result is not determined.
+    /// Returns the first outcome of `step`, or `None` if the model refuses the step.
     pub(super) fn after(&self, step: Step) -> Option<Self> {
-        self.try_step(step).ok()
+        self.outcomes(step).ok()?.into_iter().next()
     }
 
-    /// Like [`Self::after`], but says why a step is refused.
-    pub(super) fn try_step(&self, step: Step) -> Accepted<Self> {
+    /// Returns each model that may be the result of `step`. The step is refused if one of its outcomes is.
+    pub(super) fn outcomes(&self, step: Step) -> Accepted<Vec<Self>> {
         self.check(step)?;
-        let mut next = self.clone();
+        let (mut outcomes, mut choices) = (Vec::new(), Choices::default());
+        for _ in 0..OUTCOMES_MAX {
+            let mut outcome = self.apply(step, choices)?;
+            let next = std::mem::take(&mut outcome.choices).next();
+            if !outcomes.contains(&outcome) {
+                outcomes.push(outcome);
+            }
+            let Some(next) = next else { return Wait::common(&outcomes).map(|_| outcomes) };
+            choices = next;
+        }
+        Err(Refusal::Undetermined(TOO_MANY_OUTCOMES))
+    }
+
+    fn apply(&self, step: Step, choices: Choices) -> Accepted<Self> {
+        let mut next = Self { choices, ..self.clone() };
         next.may_have_changed_rows |= matches!(
             step,
             Step::Row(RowAction::Update, _)
@@ -157,7 +193,7 @@ impl Model {
         next.report = Report { fails: Some(false), ..Report::default() };
         next.touched.clear();
         for relay in &mut next.relays {
-            (relay.sent, relay.repeats, relay.has_hidden_work) = (Vec::new(), BTreeSet::new(), false);
+            (relay.sent, relay.repeats, relay.has_dropped) = (Vec::new(), BTreeSet::new(), false);
         }
         match step {
             Step::Emit(shape, label, aggregate, route) => next.emit(shape, label, aggregate, route),
@@ -169,17 +205,39 @@ impl Model {
             Step::Request(request, relay, selector) => next.request(request, relay, selector)?,
             Step::Replay(mode, relay, selector) => next.replay(mode, relay, selector)?,
             Step::Erase(selector) => next.erase(selector)?,
+            Step::During(decision, relay, selector, activity) => {
+                next.decide_during(decision, relay, selector, activity)?;
+            }
         }
-        for relay in &mut next.relays {
-            relay.settle(&next.setup, &next.events)?;
-        }
+        next.settle()?;
         Ok(next)
+    }
+
+    fn settle(&mut self) -> Accepted {
+        self.relays
+            .iter_mut()
+            .try_for_each(|relay| relay.settle(&self.setup, &self.events, &mut self.choices))
     }
 
     /// The states that `find` may print for an item. It may say less than the truth, but never something else.
     pub(super) fn found_as(&self, relay: &Relay, item: &Item) -> Vec<&'static str> {
         let event = &self.events[&item.event];
-        let mut states = vec![item.state.found_as()];
+        let mut states = match (item.state, item.erased_as) {
+            // Until the relay has noticed the application's cancellation, `erase` finds a scheduled event.
+            (State::Erased, Some(State::Cancelled)) if !item.is_withdrawn && !item.was_delivered => {
+                vec!["cancelled", "discarded"]
+            }
+            // The cancellation has stopped only a duplicate.
+            (State::Cancelled, _) | (State::Erased, Some(State::Cancelled))
+                if item.was_delivered && !item.is_withdrawn =>
+            {
+                vec!["delivered"]
+            }
+            (State::Erased, Some(before @ (State::Delivered | State::Dropped | State::Cancelled))) => {
+                vec![before.found_as()]
+            }
+            (state, _) => vec![state.found_as()],
+        };
         let has_only_row = matches!(
             item.state,
             State::Unread
@@ -189,8 +247,9 @@ impl Model {
                 | State::Missed
                 | State::Filtered
         );
-        let may_be_filtered = self.setup.has(Feature::Filter) && self.may_have_changed_rows;
-        if has_only_row && (relay.process == Process::Lost || relay.has_skipped || may_be_filtered) {
+        // An update or a rewrite hides whether a row was skipped or filtered.
+        let is_hidden = (relay.has_skipped || self.setup.has(Feature::Filter)) && self.may_have_changed_rows;
+        if has_only_row && (relay.process == Process::Lost || is_hidden) {
             states.push("unknown");
         }
         match item.state {
@@ -198,29 +257,27 @@ impl Model {
             State::Delivered | State::Dropped | State::Filtered | State::Skipped if !relay.is_caught_up() => {
                 states.push("pending");
             }
-            State::Erased if item.was_delivered => states.push("delivered"),
-            State::Erased if event.is_timed() => states.push("cancelled"),
             _ => {}
         }
         if item.state == State::Skipped && event.is_cancelled {
             states.push("cancelled");
         }
-        // A recovery reads the row again, and cannot tell whether a late cancellation has stopped it or its duplicate.
-        if event.is_cancelled_late
-            && matches!(
-                item.state,
-                State::Delivered | State::Dropped | State::Skipped | State::Erased | State::Cancelled
-            )
-        {
+        // Nothing records whether a late cancellation has stopped the event or only its duplicate.
+        if event.is_cancelled_late && !item.state.is_stored() && item.state != State::Discarded {
             states.push("unknown");
         }
         states
     }
 
+    /// Whether `label` is greater than that of every event.
+    fn is_new(&self, label: Label) -> bool {
+        self.events.last_key_value().is_none_or(|(last, _)| last.0 < label)
+    }
+
     fn check(&self, step: Step) -> Accepted {
         let is_in_setup = match step {
             Step::Emit(shape, label, ..) => {
-                self.events.last_key_value().is_none_or(|(last, _)| last.0 < label)
+                self.is_new(label)
                     && match shape {
                         Shape::Filtered => self.setup.has(Feature::Filter),
                         Shape::Timer => self.setup.table != Table::Own,
@@ -237,13 +294,19 @@ impl Model {
             | Step::Relay(_, relay)
             | Step::Request(_, relay, _)
             | Step::Replay(_, relay, _) => self.setup.relays().contains(&relay),
+            Step::During(decision, relay, selector, activity) => {
+                self.setup.relays().contains(&relay) && self.can_race(decision, relay, selector, activity)
+            }
             Step::Row(..) | Step::Database(_) | Step::Erase(_) => true,
         };
-        // The manual does not say what a halted relay does with requests and stored events.
+        // The manual does not say whether a halted relay sends stored events. A decision to stop them holds anyway.
         let is_known_while_halted = matches!(
             step,
             Step::Emit(..)
                 | Step::Row(..)
+                | Step::CancelTimer(..)
+                | Step::Request(Request::Park | Request::Discard | Request::Cancel, ..)
+                | Step::Erase(_)
                 | Step::Database(DatabaseAction::Vacuum | DatabaseAction::Alter | DatabaseAction::Crash)
                 | Step::Queue(QueueAction::Bind, ..)
                 | Step::Relay(RelayAction::Kill | RelayAction::Stop | RelayAction::LoseSlot, _)
@@ -251,7 +314,7 @@ impl Model {
         possible(is_in_setup)?;
         determined(
             is_known_while_halted || !self.relays.iter().any(Relay::is_halted),
-            "a command while a relay is halted",
+            "a step that may make a halted relay send",
         )
     }
 
@@ -347,7 +410,7 @@ impl Model {
                 for relay in &mut self.relays {
                     if relay.process == Process::Running {
                         relay.disconnect(Process::Stopped);
-                        relay.connect(&self.events)?;
+                        relay.connect(&self.setup, &self.events, &mut self.choices);
                     }
                 }
             }
@@ -387,12 +450,17 @@ impl Model {
     fn change_relay(&mut self, action: RelayAction, name: RelayName) -> Accepted {
         self.touched = self.labels().into_iter().collect();
         let relay = &mut self.relays[name as usize];
+        if matches!(action, RelayAction::Kill | RelayAction::Stop | RelayAction::LoseSlot) {
+            relay.race_automatic_retry(&self.setup, &self.events, &mut self.choices);
+        }
         match (action, relay.process) {
             (RelayAction::Kill | RelayAction::Stop, Process::Running) => relay.disconnect(Process::Stopped),
-            (RelayAction::Start, Process::Stopped) => relay.connect(&self.events)?,
+            (RelayAction::Start, Process::Stopped) => {
+                _ = relay.connect(&self.setup, &self.events, &mut self.choices);
+            }
             (RelayAction::Takeover, Process::Running) => {
                 relay.disconnect(Process::Stopped);
-                relay.connect(&self.events)?;
+                relay.connect(&self.setup, &self.events, &mut self.choices);
             }
             (RelayAction::LoseSlot, Process::Running | Process::Stopped) => {
                 relay.disconnect(Process::Lost);
@@ -459,31 +527,80 @@ impl Model {
                     (item.is_malformed, item.is_acknowledged) = (event.is_malformed, !event.has_row);
                 }
                 State::Missed => item.state = State::Unread,
-                // The row may be read, and would then be stored.
-                State::Skipped if event.has_row && (event.is_timed() || event.is_malformed) => {
-                    return Err(Refusal::Undetermined("recovering a skipped row that would be stored"));
-                }
+                State::Skipped if event.has_row => item.is_malformed = event.is_malformed,
                 // A recovery applies `outbox.only` to the current values.
                 State::Filtered if !event.is_filtered && event.has_row => item.state = State::Skipped,
                 _ => {}
             }
         }
-        relay.connect(&self.events)?;
-        let repeated: Vec<_> =
-            (0..relay.items.len()).filter(|&at| relay.items[at].may_be_repeated()).collect();
+        let keys = |is_chosen: fn(&Item) -> bool| -> BTreeSet<_> {
+            relay.items.iter().filter(|item| is_chosen(item)).filter_map(|item| item.key).collect()
+        };
+        let mixed = &keys(Item::may_be_repeated) & &keys(|item| item.state == State::Unread);
+        if !relay.connect(&self.setup, &self.events, &mut self.choices).is_empty() {
+            // A duplicate that is read from its row gets a position after the stored events.
+            relay.items.sort_by_key(|item| item.state == State::Unread);
+        }
         let states = |relay: &Relay| relay.items.iter().map(|item| item.state).collect::<Vec<_>>();
         let before = states(relay);
-        relay.settle(&self.setup, &self.events)?;
-        // Captured events can stay ahead of the rows that are read again, and a duplicate would then be stored behind them.
-        let is_blocked = |item: &Item| {
-            item.key.is_some()
-                && relay.items.iter().any(|other| other.key == item.key && other.state.is_undelivered())
-        };
-        let is_free =
-            self.setup.source == Source::Wal || !repeated.into_iter().any(|at| is_blocked(&relay.items[at]));
+        relay.settle(&self.setup, &self.events, &mut self.choices)?;
+        // The manual does not say whether captured events stay ahead of the rows that are read again.
+        let is_blocking =
+            |item: &Item| item.state.is_undelivered() && item.key.is_some_and(|key| mixed.contains(&key));
+        let is_free = self.setup.source == Source::Wal || !relay.items.iter().any(is_blocking);
         determined(is_free, "a recovered duplicate behind a captured event")?;
         // `recover` does not end until the broker has accepted its events, because it spills nothing.
         let is_rejected = |(before, after)| before == State::Unread && after == State::Spilled;
-        possible(relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected))
+        let ends = relay.is_caught_up() && !before.into_iter().zip(states(relay)).any(is_rejected);
+        determined(ends, "a recovery that may wait for a full queue")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::Sequence;
+
+    /// For each outcome of the last step, the labels of the events that arrive and whether the command fails.
+    fn results(text: &str) -> BTreeSet<(Vec<Label>, bool)> {
+        let Sequence { setup, steps } = text.parse().unwrap();
+        let (&last, earlier) = steps.split_last().unwrap();
+        let model = earlier.iter().fold(Model::new(setup), |model, &step| model.after(step).unwrap());
+        let result = |model: &Model| {
+            let sent = model.relay(RelayName::First).sent.iter().map(|(message, _)| message.event.0);
+            (sent.collect(), model.report.fails.unwrap())
+        };
+        model.outcomes(last).unwrap().iter().map(result).collect()
+    }
+
+    #[test]
+    fn a_cancellation_during_a_delivery_fails_only_if_the_event_arrives() {
+        let text = "setup wal standard scope-key
+                    emit-later 1 order/a paid
+                    scheduled-cancel-during first id 1 fall-due";
+        assert_eq!(results(text), [(vec![], false), (vec![1], false), (vec![1], true)].into());
+    }
+
+    #[test]
+    fn only_a_late_cancellation_by_the_application_has_two_outcomes() {
+        let after = |steps: &str| {
+            results(&format!(
+                "setup wal standard scope-key\nstop first\nschedule 1 order/a paid\n{steps}\nstart first"
+            ))
+        };
+        assert_eq!(after("cancel 1\nfall-due"), [(vec![], false)].into());
+        assert_eq!(after("fall-due\ncancel 1"), [(vec![], false), (vec![1], false)].into());
+    }
+
+    #[test]
+    fn an_automatic_retry_leaves_out_an_aggregate_whose_first_event_was_discarded() {
+        let text = "setup wal standard scope-key auto-retry
+                    unbind first placed
+                    emit 1 order/a placed
+                    emit 2 order/a paid
+                    emit 3 order/b placed
+                    discard first id 1
+                    bind first placed";
+        assert_eq!(results(text), [(vec![3], false)].into());
     }
 }

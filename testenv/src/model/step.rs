@@ -75,6 +75,10 @@ words! {
         Filter = "filter",
         /// The row with the label 0 is older than the relays. This needs a table that exists before `init`.
         OldRow = "old-row",
+        /// `quarantine.auto_retry = true`.
+        AutoRetry = "auto-retry",
+        /// Whenever a relay runs, a standby relay runs beside it.
+        Standby = "standby",
     }
 }
 
@@ -161,7 +165,7 @@ words! {
         Kill = "kill",
         Stop = "stop",
         Start = "start",
-        /// Starts a standby relay, and kills the active one.
+        /// Kills the active relay beside a standby, which is started first unless the setup has one.
         Takeover = "takeover",
         /// Kills the relay and drops its slot, or disables its polling trigger.
         LoseSlot = "lose-slot",
@@ -188,6 +192,15 @@ words! {
         Discard = "discard",
         Send = "scheduled-send",
         Cancel = "scheduled-cancel",
+    }
+}
+
+words! {
+    /// A command that stops events, and runs during an [`Activity`] and a stream of unrelated events.
+    Decision {
+        Discard = "discard-during",
+        Cancel = "scheduled-cancel-during",
+        Erase = "erase-during",
     }
 }
 
@@ -219,6 +232,9 @@ words! {
 /// The number of events of [`Shape::Many`]. It exceeds half of the 512 rows that a retry loads at a time.
 pub(super) const MANY: usize = 300;
 
+/// The number of events of [`Activity::Emit`].
+pub(super) const BURST: usize = 4;
+
 /// Names the events that one step has written. Labels do not change when shrinking removes other steps.
 pub(super) type Label = u8;
 
@@ -241,6 +257,17 @@ pub(super) enum Selector {
     Old,
 }
 
+/// What happens at the same time as a [`Decision`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// The application writes [`BURST`] events, each in its own transaction.
+    Emit(Label, Aggregate, Route),
+    Drain(Route),
+    Bind(Route),
+    FallDue,
+    Takeover,
+}
+
 /// Something that the application, an operator or a failure does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -254,14 +281,19 @@ pub(super) enum Step {
     Request(Request, RelayName, Selector),
     Replay(Replay, RelayName, Selector),
     Erase(Selector),
+    During(Decision, RelayName, Selector, Activity),
 }
 
 impl Step {
     /// All steps that refer only to `labels`, or that create the label `new`.
     pub(super) fn all(labels: &[Label], new: Label, relays: &[RelayName]) -> Vec<Self> {
         let mut steps: Vec<_> = DatabaseAction::ALL.iter().copied().map(Self::Database).collect();
+        let mut activities = vec![Activity::FallDue, Activity::Takeover];
+        activities
+            .extend(Route::ALL.iter().flat_map(|&route| [Activity::Drain(route), Activity::Bind(route)]));
         for &aggregate in Aggregate::ALL {
             for &route in Route::ALL {
+                activities.push(Activity::Emit(new, aggregate, route));
                 steps.extend(Shape::ALL.iter().map(|&shape| Self::Emit(shape, new, aggregate, route)));
                 steps.push(Self::CancelTimer(aggregate, route));
             }
@@ -272,6 +304,16 @@ impl Step {
         let mut named: Vec<_> = labels.iter().copied().map(Selector::Id).collect();
         named.extend(Aggregate::ALL.iter().copied().map(Selector::Aggregate));
         steps.extend(named.iter().copied().map(Self::Erase));
+        for &decision in Decision::ALL {
+            let all = (decision != Decision::Erase).then_some(Selector::All);
+            for selector in named.iter().copied().chain(all) {
+                for &relay in relays {
+                    steps.extend(
+                        activities.iter().map(|&activity| Self::During(decision, relay, selector, activity)),
+                    );
+                }
+            }
+        }
         named.extend([Selector::All, Selector::AnyAge, Selector::Old]);
         let (mut of_rows, mut of_stored) = (named.clone(), named);
         of_rows.extend(Route::ALL.iter().copied().map(Selector::Type));
@@ -306,7 +348,13 @@ impl Step {
             Self::Request(request, ..) => request.word(),
             Self::Replay(replay, ..) => replay.word(),
             Self::Erase(_) => "erase",
+            Self::During(decision, ..) => decision.word(),
         }
+    }
+
+    /// Whether the due time of the scheduled events passes in this step.
+    pub(super) fn reaches_due_time(self) -> bool {
+        matches!(self, Self::Database(DatabaseAction::FallDue) | Self::During(.., Activity::FallDue))
     }
 }
 
@@ -340,7 +388,9 @@ impl Setup {
             Feature::Filter => self.table == Table::Own,
             Feature::OldRow => self.table != Table::Standard,
             Feature::Spilling => self.scope != Scope::Halt,
-            Feature::Unordered | Feature::TwoRelays => true,
+            // Under the other scopes, a route that fails quarantines nothing.
+            Feature::AutoRetry => matches!(self.scope, Scope::Key | Scope::Event),
+            Feature::Unordered | Feature::TwoRelays | Feature::Standby => true,
         }
     }
 }
@@ -368,6 +418,18 @@ impl fmt::Display for Selector {
     }
 }
 
+impl fmt::Display for Activity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Emit(label, aggregate, route) => write!(f, "emit {label} {aggregate} {route}"),
+            Self::Drain(route) => write!(f, "drain {route}"),
+            Self::Bind(route) => write!(f, "bind {route}"),
+            Self::FallDue => write!(f, "fall-due"),
+            Self::Takeover => write!(f, "takeover"),
+        }
+    }
+}
+
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind())?;
@@ -382,6 +444,7 @@ impl fmt::Display for Step {
                 write!(f, " {relay} {selector}")
             }
             Self::Erase(selector) => write!(f, " {selector}"),
+            Self::During(_, relay, selector, activity) => write!(f, " {relay} {selector} {activity}"),
         }
     }
 }
@@ -416,8 +479,8 @@ impl FromStr for Sequence {
             features: features.iter().map(|word| written_as(word, Feature::ALL)).collect::<Result<_>>()?,
         };
         let step = |line: &str| {
-            let label = line.split(' ').find_map(|word| word.parse().ok()).unwrap_or_default();
-            written_as(line, &Step::all(&[label], label, RelayName::ALL))
+            let labels: Vec<_> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
+            written_as(line, &Step::all(&labels, labels.last().copied().unwrap_or_default(), RelayName::ALL))
         };
         Ok(Self { setup, steps: lines.map(step).collect::<Result<_>>()? })
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use testenv::model::{Failure, Generator, Pairs, Runner, Sequence};
+use testenv::model::{Failure, Generator, Pairs, Races, Runner, Sequence};
 use testenv::{RabbitMq, RabbitMqOptions};
 
 /// The folder of the sequences that the second tier repeats.
@@ -95,11 +95,14 @@ async fn explore(runners: Vec<Runner>, arguments: &Arguments) -> Result<usize> {
                 report(&mut runner, failure, arguments).await?;
             }
         }
-        anyhow::Ok(())
+        anyhow::Ok(runner.races)
     };
-    try_join_all(runners.into_iter().map(work)).await?;
+    let mut races = Races::default();
+    for other in try_join_all(runners.into_iter().map(work)).await? {
+        races.add(&other);
+    }
     let (pairs, sequences, failures) = (pairs.into_inner(), sequences.get(), failures.get());
-    println!("{pairs}\nSteps that were left out because they have several correct results:");
+    println!("{pairs}\n{races}\nSteps that were left out because the model cannot check them:");
     for (case, steps) in generator.borrow().undetermined() {
         println!("{steps:>9}  {case}");
     }
@@ -124,6 +127,7 @@ async fn repeat(runner: &mut Runner, arguments: &Arguments) -> Result<usize> {
             break;
         }
     }
+    println!("{}", runner.races);
     Ok(failures)
 }
 

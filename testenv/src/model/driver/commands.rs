@@ -1,5 +1,6 @@
 //! Runs the operator's commands, and compares their exit codes and counts with the model.
 
+use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -12,20 +13,32 @@ use super::database::{ADMIN, OPERATOR};
 use super::queues::AUDIT;
 use crate::model::reference::{EventId, Report, Wait};
 use crate::model::step::{Label, RelayName, Replay, Request, Route, Selector};
-use crate::relay::Program;
+use crate::relay::{Output, Program};
 use crate::{LIMIT, eventually};
 
 /// How long a statement may wait for a lock of the frozen relay or the replay before the relay continues.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 
+/// A command line, and the configuration with which it runs.
+pub(super) struct Invocation {
+    program: Program,
+    line: String,
+}
+
+/// A command that has ended.
+pub(super) struct Finished {
+    line: String,
+    output: Output,
+}
+
 impl Driver<'_> {
-    pub(super) async fn request(
+    pub(super) fn request(
         &self,
         request: Request,
         name: RelayName,
         selector: Selector,
-        report: &Report,
-    ) -> Result<()> {
+        wait: Wait,
+    ) -> Result<Invocation> {
         let command = match request {
             Request::Retry => "quarantine retry",
             Request::Remap => "quarantine retry --remap",
@@ -41,8 +54,11 @@ impl Driver<'_> {
             Selector::SecondPosition(label) => self.position(name, label, 1)?,
             _ => self.selection(selector),
         };
-        let wait = if request == Request::Cancel { String::new() } else { self.wait(report) };
-        self.check(&self.program(name, OPERATOR), &format!("{command} {selection} {wait}"), report).await
+        let wait = if request == Request::Cancel { String::new() } else { self.wait(wait) };
+        Ok(Invocation {
+            program: self.program(name, OPERATOR),
+            line: format!("{command} {selection} {wait}"),
+        })
     }
 
     pub(super) async fn replay(
@@ -50,22 +66,22 @@ impl Driver<'_> {
         mode: Replay,
         name: RelayName,
         selector: Selector,
-        report: &Report,
-    ) -> Result<()> {
+        wait: Wait,
+    ) -> Result<Finished> {
         let deployment = &self.deployments[name as usize];
         let destination = match mode {
             Replay::ToQueue => format!("--queue {}", deployment.queues.name(Route::Placed.word())),
             Replay::ToExchange => format!("--exchange {}", deployment.queues.name(AUDIT)),
             Replay::Plain | Replay::DuringUpdate | Replay::DuringVacuum => String::new(),
         };
-        let command = format!("replay {} {destination} {}", self.selection(selector), self.wait(report));
+        let line = format!("replay {} {destination} {}", self.selection(selector), self.wait(wait));
         let (program, table) = (self.program(name, OPERATOR), self.outbox.table);
         let statement = match mode {
             Replay::DuringUpdate => format!("update {table} set event_version = event_version"),
             Replay::DuringVacuum => {
                 format!("update {table} set event_version = event_version;vacuum full {table}")
             }
-            _ => return self.check(&program, &command, report).await,
+            _ => return Invocation { program, line }.run().await,
         };
         // The command submits one event and then waits for the relay, which is frozen until the rows have moved.
         let program = program.set("limits.in_flight_events", "1");
@@ -95,16 +111,19 @@ impl Driver<'_> {
                 Err(_) => change.await,
             }
         };
-        tokio::try_join!(self.check(&program, &command, report), interfere).map(drop)
+        Ok(tokio::try_join!(Invocation { program, line }.run(), interfere)?.0)
     }
 
-    pub(super) async fn erase(&self, selector: Selector, report: &Report) -> Result<()> {
-        let command = format!("erase --yes {} {}", self.selection(selector), self.wait(report));
-        self.check(&self.program(RelayName::First, OPERATOR), &command, report).await
+    pub(super) fn erase(&self, selector: Selector, wait: Wait) -> Invocation {
+        let line = format!("erase --yes {} {}", self.selection(selector), self.wait(wait));
+        Invocation { program: self.program(RelayName::First, OPERATOR), line }
     }
 
-    pub(super) async fn prune(&self, report: &Report) -> Result<()> {
-        self.check(&self.program(RelayName::First, ADMIN), "prune --older-than 0s --yes", report).await
+    pub(super) fn prune(&self) -> Invocation {
+        Invocation {
+            program: self.program(RelayName::First, ADMIN),
+            line: "prune --older-than 0s --yes".to_owned(),
+        }
     }
 
     fn selection(&self, selector: Selector) -> String {
@@ -134,40 +153,52 @@ impl Driver<'_> {
         Ok(format!("--position {}", positions.get(skipped).context("find the event's position")?))
     }
 
-    fn wait(&self, report: &Report) -> String {
-        match report.wait {
-            Wait::Fully => format!("--wait {}", self.patience.as_secs().min(100)),
+    fn wait(&self, wait: Wait) -> String {
+        match wait {
+            Wait::Fully | Wait::Needless => format!("--wait {}", self.patience.as_secs().min(100)),
             Wait::Briefly => "--wait 1".to_owned(),
             Wait::No => "--no-wait".to_owned(),
         }
     }
+}
 
-    /// Runs a command with `--json`, and compares its result with `report`.
-    async fn check(&self, program: &Program, command: &str, report: &Report) -> Result<()> {
-        let arguments: Vec<_> = command.split_whitespace().chain(["--json"]).collect();
-        let output = program.output(&arguments).await?;
-        let (json, command) =
-            (serde_json::from_str(&output.stdout).unwrap_or(Value::Null), arguments.join(" "));
+impl Invocation {
+    /// Runs the command with `--json`.
+    pub(super) async fn run(self) -> Result<Finished> {
+        let arguments: Vec<_> = self.line.split_whitespace().chain(["--json"]).collect();
+        Ok(Finished { output: self.program.output(&arguments).await?, line: arguments.join(" ") })
+    }
+}
+
+impl Finished {
+    /// Compares the command's result with `report`. `table` is the name of the outbox.
+    pub(super) fn check(&self, report: &Report, table: &str) -> Result<()> {
+        let Self { line, output } = self;
+        let json = serde_json::from_str(&output.stdout).unwrap_or(Value::Null);
         let is_expected = |fails| output.code == Some(i32::from(fails));
         ensure!(
             report.fails.map_or_else(|| is_expected(false) || is_expected(true), is_expected),
-            "postrider {command} must {}, but has {output}",
+            "postrider {line} must {}, but has {output}",
             if report.fails == Some(true) { "fail" } else { "succeed" }
         );
-        for &(pointer, count) in &report.counts {
-            let pointer = pointer.replace("outbox", self.outbox.table);
-            let found = json.pointer(&pointer).and_then(Value::as_u64);
+        for &(pointers, count) in &report.counts {
+            let pointers = pointers.replace("outbox", table);
+            let found: Option<u64> =
+                pointers.split(" + ").map(|pointer| json.pointer(pointer)?.as_u64()).sum();
             ensure!(
                 found == Some(count as u64),
-                "postrider {command} must report {count} as {pointer}, but has {output}"
+                "postrider {line} must report {count} as {pointers}, but has {output}"
             );
         }
         if let Some(word) = report.warning {
-            ensure!(
-                output.stderr.contains(word),
-                "postrider {command} must mention {word:?}, but has {output}"
-            );
+            ensure!(output.stderr.contains(word), "postrider {line} must mention {word:?}, but has {output}");
         }
         Ok(())
+    }
+}
+
+impl fmt::Display for Finished {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "postrider {} had {}", self.line, self.output)
     }
 }

@@ -1,6 +1,6 @@
-//! Waits until the queues, the lists and `find` agree with the model.
+//! Waits until the queues, the lists and `find` agree with an outcome of the step.
 //!
-//! A message that must not arrive fails the step at once. Any other difference fails it only if it lasts.
+//! A message that must not arrive rules an outcome out at once. Any other difference does so only if it lasts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -8,18 +8,21 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::database::OPERATOR;
+use super::database::{self, OPERATOR};
 use super::queues::{PROBE, Queues};
 use super::{Deployment, Driver, Listed};
 use crate::consumer::Position;
 use crate::model::lifecycle::State;
 use crate::model::reference::{EventId, Item, Message, Model, Process, Relay};
-use crate::model::step::{RelayName, Route};
+use crate::model::step::{Feature, RelayName, Route};
 use crate::oracle::Slot;
-use crate::process::seed;
 
 /// The pause before the commands are run again, which costs far more than reading the queues and the table.
 const COMMAND_PAUSE: Duration = Duration::from_millis(300);
+
+/// The pause before a second look at a system that may be passing through one outcome on its way to another. The
+/// longer one covers the second that can lie between two automatic retries.
+const SECOND_LOOK: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1500)];
 
 /// The events by the id of their outbox row.
 type Events = HashMap<String, EventId>;
@@ -27,44 +30,105 @@ type Events = HashMap<String, EventId>;
 /// A difference from the model that may still disappear.
 type Difference = Option<String>;
 
-/// An event of an unrelated aggregate, written after each step. Its arrival shows that the relay has read everything
-/// before it, and that no blocked aggregate or route delays it.
-struct Probe {
-    id: String,
-    arrived_at: Option<Position>,
+/// What one relay's queues have received since the step began.
+#[derive(Default)]
+struct Received {
+    messages: Vec<Message>,
+    /// The ids of the unrelated events, with their positions.
+    probes: Vec<(String, Option<Position>)>,
+}
+
+/// The results of the commands that one look has run. All outcomes are compared with the same results.
+#[derive(Default)]
+struct Printed {
+    lists: Option<Vec<Value>>,
+    found: Option<Vec<Value>>,
 }
 
 impl Driver<'_> {
-    pub(super) async fn compare(&mut self, model: &Model) -> Result<()> {
+    /// Returns the outcomes that agree with the system, of which there is at least one.
+    pub(super) async fn compare(&mut self, mut outcomes: Vec<Model>) -> Result<Vec<Model>> {
         let events: Events = self.ids.iter().map(|(event, id)| (id.clone(), *event)).collect();
         for deployment in &mut self.deployments {
-            let relay = model.relay(deployment.name);
-            deployment.awaited.clone_from(&relay.sent);
-            deployment.repeats.extend(&relay.repeats);
-            if let Some(process) = deployment.process.as_mut().filter(|_| relay.is_halted()) {
-                process.wait_reason("held", self.patience).await?;
-            }
-        }
-        let id = format!("00000000-0000-4000-8000-{:012x}", seed::random() >> 16);
-        self.writer.batch_execute(&self.outbox.probe(&id)).await.context("write a probe")?;
-        for &name in self.setup.relays() {
-            let mut probe = Probe { id: id.clone(), arrived_at: None };
-            let (end, mut pause) = (Instant::now() + self.patience, Duration::from_millis(15));
-            loop {
-                // The last attempt starts after the deadline, however slow the earlier ones were.
-                let is_last = Instant::now() >= end;
-                match self.difference(name, model, &events, &mut probe).await? {
-                    None => break,
-                    Some(difference) if is_last => bail!("the {name} relay: {difference}"),
-                    Some(_) => sleep(pause).await,
+            if outcomes.iter().all(|model| model.relay(deployment.name).is_halted()) {
+                deployment.find_active(self.patience).await?;
+                if let Some(process) = &mut deployment.process {
+                    process.wait_reason("held", self.patience).await?;
                 }
-                pause = (pause * 4 / 3).min(Duration::from_secs(2));
-            }
-            if model.relay(name).is_caught_up() {
-                self.deployments[name as usize].repeats.clear();
             }
         }
-        Ok(())
+        // The arrival of this event of an unrelated aggregate shows that the relay has read everything before it, and
+        // that no blocked aggregate or route delays it.
+        let probe = database::probe_id();
+        self.writer.batch_execute(&self.outbox.probe(&probe)).await.context("write a probe")?;
+        self.traffic.push(probe);
+        for &name in self.setup.relays() {
+            outcomes = self
+                .compare_relay(name, outcomes, &events)
+                .await
+                .with_context(|| format!("the {name} relay"))?;
+            let deployment = &mut self.deployments[name as usize];
+            deployment.repeats.extend(outcomes.iter().flat_map(|model| &model.relay(name).repeats));
+            if outcomes.iter().all(|model| model.relay(name).is_caught_up()) {
+                deployment.repeats.clear();
+            }
+            deployment.find_active(self.patience).await?;
+        }
+        self.traffic.clear();
+        Ok(outcomes)
+    }
+
+    async fn compare_relay(
+        &mut self,
+        name: RelayName,
+        mut outcomes: Vec<Model>,
+        events: &Events,
+    ) -> Result<Vec<Model>> {
+        let (mut received, mut is_second_look) = (Received::default(), false);
+        let (mut end, mut pause) = (Instant::now() + self.patience, Duration::from_millis(15));
+        loop {
+            // The last look starts after the deadline, however slow the earlier ones were.
+            let is_last = Instant::now() >= end;
+            let deployment = &mut self.deployments[name as usize];
+            for process in deployment.process.iter_mut().chain(&mut deployment.standby) {
+                ensure!(process.is_running()?, "it has exited");
+            }
+            deployment.receive(events, &mut received).await?;
+            keep_possible(&mut outcomes, |model| deployment.awaited(model.relay(name), &received).map(drop))?;
+            let (mut printed, mut differences) = (Printed::default(), Vec::new());
+            for model in &outcomes {
+                differences.push(self.difference(name, model, events, &received, &mut printed).await?);
+            }
+            let (deployment, count) = (&mut self.deployments[name as usize], received.messages.len());
+            deployment.receive(events, &mut received).await?;
+            if received.messages.len() > count {
+                continue;
+            }
+            let matches = outcomes.iter().zip(&differences).filter(|(_, difference)| difference.is_none());
+            let matches: Vec<_> = matches.map(|(model, _)| model.clone()).collect();
+            let Some(relay) = matches.first().map(|model| model.relay(name)) else {
+                let differences: BTreeSet<_> = differences.into_iter().flatten().collect();
+                ensure!(!is_last, "{}", Vec::from_iter(differences).join("; or else "));
+                sleep(if printed.lists.is_some() || printed.found.is_some() {
+                    pause + COMMAND_PAUSE
+                } else {
+                    pause
+                })
+                .await;
+                pause = (pause * 4 / 3).min(Duration::from_secs(2));
+                continue;
+            };
+            // An acknowledgement proves that the relay has finished everything but its automatic retries.
+            let has_auto_retry = self.setup.has(Feature::AutoRetry);
+            let may_be_busy = relay.process == Process::Running && (has_auto_retry || !relay.is_caught_up());
+            let may_continue = matches.len() < outcomes.len()
+                || relay.repeats.iter().any(|message| !received.messages.contains(message));
+            if is_second_look || !(may_be_busy && may_continue) {
+                return Ok(matches);
+            }
+            sleep(SECOND_LOOK[usize::from(has_auto_retry)]).await;
+            (is_second_look, end) = (true, Instant::now() + self.patience);
+        }
     }
 
     /// Looks for a difference, starting with the cheapest checks.
@@ -73,19 +137,15 @@ impl Driver<'_> {
         name: RelayName,
         model: &Model,
         events: &Events,
-        probe: &mut Probe,
+        received: &Received,
+        printed: &mut Printed,
     ) -> Result<Difference> {
         let relay = model.relay(name);
-        let deployment = &mut self.deployments[name as usize];
-        if let Some(process) = &mut deployment.process {
-            ensure!(process.is_running()?, "the {name} relay has exited");
-        }
-        deployment.receive(relay, events, probe).await?;
-        if let Some((message, _)) = deployment.awaited.first() {
-            return Ok(Some(format!("{} has not arrived", describe(*message))));
+        if let Some(message) = self.deployments[name as usize].awaited(relay, received)? {
+            return Ok(Some(format!("{} has not arrived", describe(message))));
         }
         if relay.process == Process::Running && !relay.is_halted() {
-            let Some(position) = probe.arrived_at else {
+            let Some(position) = self.compare_traffic(received)? else {
                 return Ok(Some("an event of an unrelated aggregate has not arrived".to_owned()));
             };
             let slot = Slot::read(&self.admin, name.word()).await?.context("find the slot")?;
@@ -98,12 +158,21 @@ impl Driver<'_> {
         if let Some(difference) = self.compare_table(name, relay, events).await? {
             return Ok(Some(difference));
         }
-        let difference = self.compare_commands(name, model, events).await?;
-        self.deployments[name as usize].receive(relay, events, probe).await?;
-        if difference.is_some() {
-            sleep(COMMAND_PAUSE).await;
-        }
-        Ok(difference)
+        self.compare_commands(name, model, events, printed).await
+    }
+
+    /// Returns the position of the step's last unrelated event once all of them have arrived. Their first deliveries
+    /// must be in order.
+    fn compare_traffic(&self, received: &Received) -> Result<Option<Position>> {
+        let arrival = |id| received.probes.iter().position(|(other, _)| other == id);
+        let Some(arrivals) = self.traffic.iter().map(arrival).collect::<Option<Vec<_>>>() else {
+            return Ok(None);
+        };
+        ensure!(
+            arrivals.is_sorted() || self.setup.has(Feature::Unordered),
+            "the events of an unrelated aggregate have arrived in the order {arrivals:?}"
+        );
+        Ok(arrivals.last().and_then(|&last| received.probes[last].1))
     }
 
     async fn compare_commands(
@@ -111,6 +180,7 @@ impl Driver<'_> {
         name: RelayName,
         model: &Model,
         events: &Events,
+        printed: &mut Printed,
     ) -> Result<Difference> {
         let (relay, operator) = (model.relay(name), self.program(name, OPERATOR));
         let json = async |command: &str| -> Result<Vec<Value>> {
@@ -125,8 +195,12 @@ impl Driver<'_> {
         let deployment = &mut self.deployments[name as usize];
         // The table and `find` would reveal an unexpected change, so the lists are read only after an expected one.
         if deployment.listed.as_ref().is_none_or(|listed| listed.rows != expected) {
-            let (mut rows, scheduled) = tokio::try_join!(json("quarantine list"), json("scheduled list"))?;
-            rows.extend(scheduled);
+            if printed.lists.is_none() {
+                let (quarantined, scheduled) =
+                    tokio::try_join!(json("quarantine list"), json("scheduled list"))?;
+                printed.lists = Some([quarantined, scheduled].concat());
+            }
+            let rows = printed.lists.as_deref().unwrap_or_default();
             let listed = rows.iter().map(|row| {
                 let event = name_of(events, &text(row, "message_id"));
                 format!("{event} {} ({})", text(row, "state"), text(row, "reason"))
@@ -142,7 +216,16 @@ impl Driver<'_> {
         if model.events.is_empty() {
             return Ok(None);
         }
-        Ok(compare_found(model, relay, events, &deployment.arrived, &json("find --all").await?))
+        if printed.found.is_none() {
+            printed.found = Some(json("find --all").await?);
+        }
+        Ok(compare_found(
+            model,
+            relay,
+            events,
+            &deployment.arrived,
+            printed.found.as_deref().unwrap_or_default(),
+        ))
     }
 
     /// Compares the stored events that are neither final nor scheduled. No command lists the spilled ones.
@@ -164,13 +247,13 @@ impl Driver<'_> {
 }
 
 impl Deployment {
-    /// Empties the queues. Fails if a message is not expected, or has overtaken another of its aggregate.
-    async fn receive(&mut self, relay: &Relay, events: &Events, probe: &mut Probe) -> Result<()> {
+    /// Empties the queues.
+    async fn receive(&mut self, events: &Events, received: &mut Received) -> Result<()> {
         for queue in Queues::all() {
             while let Some(delivery) = self.queues.take(queue).await? {
                 let id = delivery.message_id();
                 if queue == PROBE {
-                    probe.arrived_at = probe.arrived_at.or(delivery.position().filter(|_| id == probe.id));
+                    received.probes.push((id.to_owned(), delivery.position()));
                     continue;
                 }
                 let message = Message {
@@ -181,31 +264,46 @@ impl Deployment {
                     is_replay: delivery.headers.contains_key("postrider_replay"),
                 };
                 self.arrived.extend((!message.is_replay).then_some(message.event));
-                let Some(at) = self.awaited.iter().position(|(awaited, _)| *awaited == message) else {
-                    let items = relay
-                        .items
-                        .iter()
-                        .filter(|item| (item.event, item.is_replay) == (message.event, message.is_replay));
-                    let states: Vec<_> = items.map(|item| item.state).collect();
-                    ensure!(
-                        self.repeats.contains(&message),
-                        "the {} relay: {} must not have arrived; the model has it as {states:?}",
-                        self.name,
-                        describe(message)
-                    );
-                    continue;
-                };
-                let (_, key) = self.awaited.remove(at);
-                let mut earlier = self.awaited[..at].iter();
-                if let Some((overtaken, _)) = earlier.find(|(other, other_key)| {
-                    key.is_some() && (other.queue, *other_key) == (message.queue, key)
-                }) {
-                    bail!("the {} relay: {} has overtaken {}", self.name, describe(message), overtaken.event);
-                }
+                received.messages.push(message);
             }
         }
         Ok(())
     }
+
+    /// Returns a message that has yet to arrive. Fails if one is not expected, or has overtaken another of its aggregate.
+    fn awaited(&self, relay: &Relay, received: &Received) -> Result<Option<Message>> {
+        let mut awaited = relay.sent.clone();
+        for &message in &received.messages {
+            let Some(at) = awaited.iter().position(|(awaited, _)| *awaited == message) else {
+                let items = relay
+                    .items
+                    .iter()
+                    .filter(|item| (item.event, item.is_replay) == (message.event, message.is_replay));
+                ensure!(
+                    self.repeats.contains(&message) || relay.repeats.contains(&message),
+                    "{} must not have arrived; the model has it as {:?}",
+                    describe(message),
+                    Vec::from_iter(items.map(|item| item.state))
+                );
+                continue;
+            };
+            let (_, key) = awaited.remove(at);
+            let is_ahead = |(other, other_key): &&(Message, _)| {
+                key.is_some() && (other.queue, *other_key) == (message.queue, key)
+            };
+            if let Some((overtaken, _)) = awaited[..at].iter().find(is_ahead) {
+                bail!("{} has overtaken {}", describe(message), overtaken.event);
+            }
+        }
+        Ok(awaited.first().map(|(message, _)| *message))
+    }
+}
+
+/// Removes the outcomes that fail `check`. If that leaves none, it returns the error of the first.
+pub(super) fn keep_possible(outcomes: &mut Vec<Model>, check: impl Fn(&Model) -> Result<()>) -> Result<()> {
+    let mut first_error = None;
+    outcomes.retain(|model| check(model).map_err(|error| _ = first_error.get_or_insert(error)).is_ok());
+    first_error.filter(|_| outcomes.is_empty()).map_or(Ok(()), Err)
 }
 
 /// Checks the state of each event that `find` prints, and that it omits none with a row or an undelivered copy.

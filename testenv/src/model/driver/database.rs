@@ -9,6 +9,7 @@ use super::queues::PROBE;
 use crate::model::reference::EventId;
 use crate::model::step::{Aggregate, Route, Setup, Shape, Table};
 use crate::postgres::fast_password;
+use crate::process::seed;
 use crate::{LIMIT, Postgres, PostgresOptions, Source, Sql, eventually};
 
 const NAME: &str = "shop";
@@ -180,6 +181,10 @@ impl Outbox {
 /// The id of an event, unless `postrider.schedule` chooses one. Ids do not sort in the order of their events.
 pub(super) fn row_id(EventId(label, number): EventId) -> String {
     format!("{:08x}-0000-4000-8000-{:012x}", u32::MAX - u32::from(label), 0xffff - number)
+}
+
+pub(super) fn probe_id() -> String {
+    format!("00000000-0000-4000-8000-{:012x}", seed::random() >> 16)
 }
 
 pub(super) fn aggregate_id(aggregate: Aggregate) -> &'static str {

@@ -18,10 +18,14 @@ impl Model {
             Request::Send => Command::Send,
             Request::Cancel => Command::Cancel,
         };
+        self.relays[name as usize].race_automatic_retry(&self.setup, &self.events, &mut self.choices);
         let selected = self.select_stored(command, name, selector)?;
         let relay = &mut self.relays[name as usize];
         self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
         self.report.counts.push(("/events", selected.len()));
+        if selected.is_empty() {
+            self.report.wait = Wait::Needless;
+        }
         if command == Command::Cancel {
             self.report.counts.push(("/cancelled", selected.len()));
             relay.execute(command, &selected);
@@ -56,7 +60,7 @@ impl Model {
             (0..before.len()).filter(|&at| before[at].state != relay.items[at].state).collect();
         self.touched.extend(affected.iter().map(|&at| before[at].event.0));
         self.report.counts.push(("/followers", affected.len() - selected.len()));
-        relay.settle(&self.setup, &self.events)?;
+        relay.settle(&self.setup, &self.events, &mut self.choices)?;
         let count =
             |states: &[State]| affected.iter().filter(|&&at| states.contains(&relay.items[at].state)).count();
         let delivered = count(&[State::Delivered, State::Dropped]);
@@ -69,16 +73,24 @@ impl Model {
                 ("/became/delivered", delivered),
                 ("/became/discarded", count(&[State::Discarded])),
             ]);
-            self.report.counts.push((
-                if is_retry { "/became/parked_again" } else { "/became/parked" },
-                count(&[State::Quarantined]),
-            ));
+            let quarantined = match (is_retry, self.setup.has(Feature::AutoRetry)) {
+                (false, _) => "/became/parked",
+                (true, false) => "/became/parked_again",
+                // An automatic retry may follow the failure at once.
+                (true, true) => "/became/parked_again + /became/released",
+            };
+            self.report.counts.push((quarantined, count(&[State::Quarantined])));
         }
         Ok(())
     }
 
     /// The indexes of the items that match `selector` and to whose state `command` applies.
-    fn select_stored(&self, command: Command, name: RelayName, selector: Selector) -> Accepted<Vec<usize>> {
+    pub(super) fn select_stored(
+        &self,
+        command: Command,
+        name: RelayName,
+        selector: Selector,
+    ) -> Accepted<Vec<usize>> {
         let items = &self.relay(name).items;
         let listed = |label, skipped| {
             let is_listed =
@@ -155,7 +167,7 @@ impl Model {
         {
             relay.push(&self.setup, event, Some(destination));
         }
-        relay.settle(&self.setup, &self.events)?;
+        relay.settle(&self.setup, &self.events, &mut self.choices)?;
         let copies = &relay.items[first..];
         let count = |states: &[State]| copies.iter().filter(|item| states.contains(&item.state)).count();
         let is_late = |item: &Item| item.state == State::Scheduled && self.events[&item.event].is_due;
@@ -169,7 +181,8 @@ impl Model {
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
         self.report.counts.extend([("/parked", parked), ("/unrouted", unrouted)]);
-        let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", rows.len() - copies.len())];
+        let dropped = rows.len() - copies.len() + count(&[State::Cancelled]);
+        let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", dropped)];
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
         self.report.fails = Some(parked + unrouted > 0);
         if is_paced {
@@ -184,7 +197,7 @@ impl Model {
         for item in relay.items.iter_mut().filter(|item| item.is_replay) {
             self.touched.insert(item.event.0);
             if matches!(item.state, State::Unread | State::Outstanding | State::Spilled | State::Scheduled) {
-                (item.state, relay.has_hidden_work) = (State::Cancelled, true);
+                (item.state, relay.has_dropped) = (State::Cancelled, true);
             }
         }
     }
@@ -199,8 +212,15 @@ impl Model {
         }
         self.touched = erased.iter().map(|id| id.0).collect();
         self.report.counts.push(("/rows/outbox", rows));
+        let items =
+            self.relays.iter().flat_map(|relay| &relay.items).filter(|item| erased.contains(&item.event));
+        // A row is scheduled until the relay notices that the application or `replay --cancel` has cancelled it.
+        if items.clone().all(|item| item.state != State::Cancelled || item.is_withdrawn) {
+            self.report.counts.push(("/discarded", items.filter(|item| item.state.is_stored()).count()));
+        }
         let is_wal = self.setup.source == Source::Wal;
         for relay in &mut self.relays {
+            relay.race_automatic_retry(&self.setup, &self.events, &mut self.choices);
             // A relay without a slot can publish nothing but the rows of the outbox.
             let is_passed = relay.is_caught_up() || is_wal && relay.process == Process::Lost;
             if !is_passed {
@@ -214,7 +234,8 @@ impl Model {
                     Some(_)
                         if !is_passed
                             && matches!(item.state, State::Delivered | State::Dropped | State::Missed) => {}
-                    _ => item.state = State::Erased,
+                    None => {}
+                    Some(state) => (item.erased_as, item.state) = (Some(item.state), state),
                 }
             }
         }
@@ -243,7 +264,7 @@ impl Model {
     }
 }
 
-fn is_match(event: &Event, selector: Selector) -> bool {
+pub(super) fn is_match(event: &Event, selector: Selector) -> bool {
     match selector {
         Selector::All | Selector::AnyAge => true,
         Selector::Id(label) => event.id == EventId(label, 0),

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::choices::Choices;
 use super::refusal::{Accepted, determined};
 use super::{Event, EventId, Events};
 use crate::model::lifecycle::{Command, State};
-use crate::model::step::{Aggregate, Feature, Reason, Route, Scope, Setup};
+use crate::model::step::{Aggregate, BURST, Feature, Reason, Route, Scope, Setup};
 use crate::source::Source;
 
 /// Where a copy is published.
@@ -24,6 +25,9 @@ pub(in crate::model) enum OrderKey {
     /// With `outbox.ordered = false`, each event is its own aggregate.
     Event(Destination, EventId),
 }
+
+/// The indexes of the undelivered items that share an [`OrderKey`], or of one item that has none.
+pub(super) type Unit = Vec<usize>;
 
 /// An event as one relay sees it: either the original or a copy that `replay` has made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +52,10 @@ pub(in crate::model) struct Item {
     pub(super) is_withdrawn: bool,
     /// An operator has discarded its aggregate before the relay has read it.
     pub(super) is_discarded: bool,
+    /// An operator has stopped its retry, and has not retried it since.
+    pub(super) is_parked: bool,
+    /// Its state when it was erased.
+    pub(super) erased_as: Option<State>,
 }
 
 impl Item {
@@ -63,7 +71,7 @@ impl Item {
         } else {
             OrderKey::Aggregate(self.destination, event.aggregate)
         };
-        self.key = (!self.is_timed).then_some(key);
+        (self.key, self.is_parked) = ((!self.is_timed).then_some(key), false);
         self.reason = if self.is_timed { Reason::Scheduled } else { Reason::Follower };
     }
 }
@@ -100,14 +108,14 @@ pub(in crate::model) struct Relay {
     pub(in crate::model) items: Vec<Item>,
     pub(super) unbound: BTreeSet<Route>,
     pub(in crate::model) full: BTreeSet<Route>,
-    /// The aggregates that were discarded as a whole by a decision that the relay has not acknowledged.
-    discarded: BTreeSet<OrderKey>,
+    /// The aggregates that have left the quarantine by a decision that the relay has not acknowledged.
+    pub(super) discarded: BTreeSet<OrderKey>,
     /// The messages that the last step must deliver, in order within each key.
     pub(in crate::model) sent: Vec<(Message, Option<OrderKey>)>,
     /// The messages that the last step may deliver again.
     pub(in crate::model) repeats: BTreeSet<Message>,
-    /// The last step did work that no command shows. Only an acknowledgement proves that it has ended.
-    pub(super) has_hidden_work: bool,
+    /// The last step dropped an unroutable message or a cancelled copy. Only an acknowledgement proves that it has.
+    pub(super) has_dropped: bool,
     /// Some rows were never read, and `find` cannot always tell which.
     pub(super) has_skipped: bool,
 }
@@ -122,7 +130,7 @@ impl Relay {
             discarded: BTreeSet::new(),
             sent: Vec::new(),
             repeats: BTreeSet::new(),
-            has_hidden_work: false,
+            has_dropped: false,
             has_skipped: false,
         }
     }
@@ -159,6 +167,8 @@ impl Relay {
             was_delivered: false,
             is_withdrawn: false,
             is_discarded: false,
+            is_parked: false,
+            erased_as: None,
         };
         item.reset(setup, event);
         self.items.push(item);
@@ -172,24 +182,51 @@ impl Relay {
         }
     }
 
-    /// Starts a session, in which the source may send every unacknowledged item again.
+    /// Starts a session, in which the source may send every unacknowledged item again. Returns the indexes of the
+    /// duplicates that are unread again.
     ///
-    /// The manual does not say which of them it does send. The result is therefore known only if each such duplicate
-    /// would be delivered at once instead of being stored or rejected.
-    pub(super) fn connect(&mut self, events: &Events) -> Accepted {
+    /// A duplicate that would be delivered at once changes no state, so it is merely allowed to arrive. Any other is
+    /// treated like a new event if the source sends it, and both outcomes are followed.
+    pub(super) fn connect(&mut self, setup: &Setup, events: &Events, choices: &mut Choices) -> Vec<usize> {
         self.process = Process::Running;
-        let is_blocking = |item: &&Item| item.state.is_undelivered() && item.state != State::Outstanding;
+        let is_troubled = |item: &Item| {
+            let event = &events[&item.event];
+            item.is_malformed
+                || item.state == State::Skipped && item.is_timed
+                || self.answer(item, event) != Answer::Confirm
+        };
+        let is_blocking =
+            |item: &&Item| item.state.is_stored() || item.may_be_repeated() && is_troubled(item);
         let blocked: BTreeSet<_> =
             self.items.iter().filter(is_blocking).filter_map(|item| item.key).collect();
-        for item in self.items.iter().filter(|item| item.may_be_repeated()) {
-            let event = &events[&item.event];
-            let is_free = item.key.is_none_or(|key| !blocked.contains(&key));
-            let is_sent = is_free && !item.is_malformed && self.answer(item, event) == Answer::Confirm;
-            determined(is_sent, "a possible duplicate that would be stored or rejected")?;
-            self.repeats.insert(message(item, event));
-            self.has_hidden_work = true;
+        let (uncertain, harmless): (Vec<_>, Vec<_>) =
+            (0..self.items.len()).filter(|&at| self.items[at].may_be_repeated()).partition(|&at| {
+                is_troubled(&self.items[at]) || self.items[at].key.is_some_and(|key| blocked.contains(&key))
+            });
+        self.repeats
+            .extend(harmless.iter().map(|&at| message(&self.items[at], &events[&self.items[at].event])));
+        let origin = |at: usize| (self.items[at].event.0, self.items[at].is_replay);
+        let mut repeated = Vec::new();
+        for written in uncertain.chunk_by(|&one, &other| origin(one) == origin(other)) {
+            // The events of a burst have separate transactions, so the source may resume between two of them.
+            let transaction = if written.len() <= BURST { 1 } else { written.len() };
+            repeated.extend(&written[transaction * choices.below(written.len() / transaction + 1)..]);
         }
-        Ok(())
+        for &at in &repeated {
+            let item: &mut Item = &mut self.items[at];
+            let event = &events[&item.event];
+            item.state = if event.is_cancelled { State::Cancelled } else { State::Unread };
+            item.reset(setup, event);
+        }
+        repeated
+    }
+
+    pub(super) fn units(&self) -> Vec<Unit> {
+        let mut units = BTreeMap::<_, Unit>::new();
+        for (at, item) in self.items.iter().enumerate().filter(|(_, item)| item.state.is_undelivered()) {
+            units.entry(item.key.ok_or(at)).or_default().push(at);
+        }
+        units.into_values().collect()
     }
 
     /// Marks the unread events of the selected items' aggregates, which a discard of those aggregates includes.
@@ -209,6 +246,7 @@ impl Relay {
         let keys: BTreeSet<_> = items.iter().filter_map(|&at| self.items[at].key).collect();
         let is_for_aggregates = matches!(command, Command::Retry | Command::Park);
         for (at, item) in self.items.iter_mut().enumerate() {
+            let before = item.state;
             if items.binary_search(&at).is_ok() {
                 // A retry also sends the scheduled events that it names.
                 let sent = item.state.after(Command::Send).filter(|_| command == Command::Retry);
@@ -216,22 +254,24 @@ impl Relay {
             } else if is_for_aggregates && item.key.is_some_and(|key| keys.contains(&key)) {
                 item.state = item.state.after(command).unwrap_or(item.state);
             }
+            if item.state != before {
+                item.is_parked = command == Command::Park;
+            }
         }
     }
 
     /// Does everything that the relay can do without a further step.
-    pub(super) fn settle(&mut self, setup: &Setup, events: &Events) -> Accepted {
-        determined(
-            !self.has_late_cancellation(events),
-            "a cancellation by the application after the due time",
-        )?;
+    pub(super) fn settle(&mut self, setup: &Setup, events: &Events, choices: &mut Choices) -> Accepted {
+        self.race_late_cancellations(events, choices);
         if self.process != Process::Running {
             return Ok(());
         }
-        determined(
-            !self.has_racing_follower(events),
-            "a new event that fails while its aggregate leaves the quarantine",
-        )?;
+        // A relay that starts may begin an automatic retry before or after it has read its backlog.
+        let has_backlog = self.items.iter().any(|item| item.state == State::Unread);
+        if has_backlog && setup.has(Feature::AutoRetry) && choices.either() {
+            self.retry_automatically(setup, events, choices);
+        }
+        self.race_followers(events, choices);
         for item in self.items.iter_mut().filter(|item| item.state == State::Unread) {
             item.state = match item.is_discarded {
                 true => State::Discarded,
@@ -242,38 +282,57 @@ impl Relay {
         let is_unrouted = |item: &Item| self.answer(item, &events[&item.event]) == Answer::Return;
         if !self.items.iter().any(|item| item.is_halting && is_unrouted(item)) {
             self.publish(setup, events)?;
+            while self.retry_automatically(setup, events, choices) {
+                self.publish(setup, events)?;
+            }
         }
         if self.is_caught_up() {
             self.items.iter_mut().for_each(|item| item.is_acknowledged = true);
             self.discarded.clear();
         }
         determined(
-            self.is_caught_up() || !self.has_hidden_work,
-            "work that only an acknowledgement would show",
+            self.is_caught_up() || !self.has_dropped,
+            "a dropped message while the relay cannot acknowledge",
         )
     }
 
-    /// A relay that starts reads on while it retries. An unread event of an aggregate that is leaving the quarantine is
-    /// sent either from the table or from memory, which matters if it is rejected or is a replayed copy that fails.
-    fn has_racing_follower(&self, events: &Events) -> bool {
-        let answer = |item: &Item| self.answer(item, &events[&item.event]);
-        let retrying = || self.items.iter().filter(|item| item.state == State::Retrying);
-        let mut leaving: BTreeSet<_> =
-            retrying().filter_map(|item| item.key).chain(self.discarded.iter().copied()).collect();
-        for key in retrying().filter(|item| answer(item) == Answer::Reject).filter_map(|item| item.key) {
-            leaving.remove(&key);
+    /// A relay reads on while it retries. An unread event of an aggregate that is leaving the quarantine is therefore
+    /// sent either from memory or from the table, which matters if it is rejected or is a replayed copy that fails.
+    fn race_followers(&mut self, events: &Events, choices: &mut Choices) {
+        let retrying = self.items.iter().filter(|item| item.state == State::Retrying);
+        let leaving: BTreeSet<_> =
+            retrying.filter_map(|item| item.key).chain(self.discarded.iter().copied()).collect();
+        for key in leaving {
+            let is_unread =
+                |item: &Item| item.key == Some(key) && item.state == State::Unread && !item.is_discarded;
+            let first = self.items.iter().position(|item| {
+                let answer = self.answer(item, &events[&item.event]);
+                let fails = item.is_malformed || answer == Answer::Return;
+                is_unread(item) && (answer == Answer::Reject || item.is_replay && fails)
+            });
+            if let Some(first) = first.filter(|_| choices.either()) {
+                for item in self.items[..=first].iter_mut().filter(|item| is_unread(item)) {
+                    item.state = State::Retrying;
+                }
+            }
         }
-        self.items.iter().filter(|item| item.state == State::Unread && !item.is_discarded).any(|item| {
-            let fails = item.is_malformed || answer(item) == Answer::Return;
-            item.key.is_some_and(|key| leaving.contains(&key))
-                && (answer(item) == Answer::Reject || item.is_replay && fails)
-        })
     }
 
-    /// Whether the application has cancelled an event after its due time, and the relay has yet to send it or a copy.
-    fn has_late_cancellation(&self, events: &Events) -> bool {
-        let is_unsent = |item: &&Item| matches!(item.state, State::Unread | State::Missed | State::Scheduled);
-        self.items.iter().filter(is_unsent).any(|item| events[&item.event].is_cancelled_late)
+    /// A cancellation by the application after the due time may or may not stop an event that has yet to be sent.
+    fn race_late_cancellations(&mut self, events: &Events, choices: &mut Choices) {
+        let is_running = self.process == Process::Running;
+        for item in self.items.iter_mut().filter(|item| events[&item.event].is_cancelled_late) {
+            let is_unsent = item.state == State::Scheduled || item.state == State::Unread && is_running;
+            if is_unsent && choices.either() {
+                item.state = State::Cancelled;
+            }
+        }
+    }
+
+    /// Expects the message of a delivered item in its queue.
+    pub(super) fn record_delivery(&mut self, at: usize, events: &Events) {
+        let item = &self.items[at];
+        self.sent.push((message(item, &events[&item.event]), item.key));
     }
 
     /// Publishes each item that no earlier item of its aggregate blocks.
@@ -298,7 +357,7 @@ impl Relay {
             }
             self.items[at] = item;
         }
-        // Whether another aggregate is published before the relay halts is a race.
+        // A halted relay sends no probe and acknowledges nothing, so the test cannot tell when it has finished.
         determined(!self.is_halted() || attempted.len() == 1, "another aggregate while the relay halts")
     }
 
@@ -318,7 +377,7 @@ impl Relay {
                 return;
             }
             Answer::Return if item.is_replay && !is_retry || setup.scope == Scope::Accept => {
-                (item.state, self.has_hidden_work) = (State::Dropped, true);
+                (item.state, self.has_dropped) = (State::Dropped, true);
                 return;
             }
             Answer::Return => Reason::Unrouted,
@@ -331,7 +390,6 @@ impl Relay {
             setup.scope == Scope::Event || item.is_replay && item.destination == Destination::Configured;
         item.key = item.key.filter(|_| is_retry || !is_independent);
         (item.state, item.reason) = (State::Quarantined, reason);
-        self.has_hidden_work |= is_retry;
     }
 
     fn answer(&self, item: &Item, event: &Event) -> Answer {
