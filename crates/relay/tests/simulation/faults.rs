@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
-pub(crate) const FAULTS: [&str; 48] = [
+pub(crate) const FAULTS: [&str; 51] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
@@ -31,6 +31,7 @@ pub(crate) const FAULTS: [&str; 48] = [
     "poison held",
     "poison quarantined",
     "publication altered, events skipped",
+    "quarantine: automatic retry",
     "quarantine: discard requested",
     "quarantine: discard during a retry",
     "quarantine: event read again and found stored",
@@ -44,9 +45,11 @@ pub(crate) const FAULTS: [&str; 48] = [
     "quarantine: task committed, result lost",
     "quarantine: task failed",
     "replay cancelled",
+    "replay: decision about a copy",
     "replay submitted",
     "session restarted",
     "stale keepalive",
+    "waiting: row cancelled by the application",
     "waiting: row delivered",
     "waiting: row parked",
     "waiting: row scheduled",

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use postrider_relay::Position;
 use postrider_relay::quarantine::task::RequestRow;
+use postrider_relay::{Lsn, Position};
 
 use crate::faults::Faults;
 use crate::oracle::Oracle;
 use crate::table::decisions::Action;
 use crate::table::{State, Table};
-use crate::wal::{Command, Event, REPLAYED, Wal};
+use crate::wal::{Command, Event, REPLAYED, Wal, is_replayed};
 
 pub(crate) struct Operator {
     /// The commands are of a release before 0.4, so they only submit requests through the WAL.
@@ -24,10 +24,22 @@ impl Operator {
         Self { is_old, requests: 0, replay: None }
     }
 
-    /// Cancels, erases or sends a random row, or discards its aggregate.
+    /// Cancels, erases or sends a random row, or discards its aggregate. The application may cancel the row instead.
     pub(crate) fn intervene(&mut self, faults: &mut Faults, table: &mut Table, wal: &mut Wal) {
-        let rows: Vec<_> = table.rows.iter().filter(|(_, row)| !row.is_finished()).collect();
+        let rows: Vec<_> =
+            table.rows.iter().filter(|(_, row)| !row.is_finished() && !row.is_cancelled).collect();
         let Some((&at, row)) = faults.random.choice(rows).filter(|_| !self.is_old) else { return };
+        if row.state == State::Scheduled
+            && row.due_us > Some(table.database.now_us)
+            && faults.random.u32(..4) == 0
+        {
+            faults.count("waiting: row cancelled by the application");
+            table.rows.entry(at).and_modify(|row| row.is_cancelled = true);
+            return;
+        }
+        if is_replayed(row.event.aggregate) {
+            faults.count("replay: decision about a copy");
+        }
         let (fault, action, key) = match (row.state, row.order_key(), faults.random.u32(..3)) {
             (State::Scheduled, _, 0) => ("decision: row cancelled", Action::Cancel, None),
             (State::Scheduled, _, 1) => ("decision: row sent early", Action::Retry, None),
@@ -41,7 +53,7 @@ impl Operator {
         table.decide(self.requests, action, key.as_slice(), key.is_none().then_some(at).as_slice(), wal);
     }
 
-    /// Replays a few events that are older than the slot, or cancels the last replay.
+    /// Replays a few events of two aggregates that are older than the slot, or cancels the last replay.
     pub(crate) fn replay(
         &mut self,
         faults: &mut Faults,
@@ -62,13 +74,13 @@ impl Operator {
                 by,
             });
             wal.commit_with(Vec::new(), Some(Command { id: self.requests, verb, argument }));
-            return oracle.replay_cancelled(id);
+            return oracle.replay_cancelled(id, Lsn(wal.end));
         }
         faults.count("replay submitted");
         let id = *self.replay.insert(self.requests);
-        for _ in 0..faults.random.u32(1..5) {
+        for number in 0..faults.random.u32(1..7) {
             self.requests += 1;
-            let event = Event { aggregate: REPLAYED + self.requests, seq: 1, poison: false };
+            let event = Event { aggregate: REPLAYED + id + number % 2, seq: 1 + number / 2, poison: false };
             wal.commit_with(Vec::new(), Some(Command::replay(self.requests, id, event)));
             oracle.replayed(event, id);
         }

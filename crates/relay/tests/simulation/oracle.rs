@@ -11,7 +11,7 @@ use postrider_relay::{Lsn, Position, QuarantineScope, Settings, Snapshot, Unrout
 
 use crate::faults::Faults;
 use crate::table::{Row, State, Table};
-use crate::wal::{Event, Wal, due_us, event};
+use crate::wal::{Event, Wal, due_us, event, is_replayed};
 
 pub(crate) struct Oracle {
     seed: u64,
@@ -31,13 +31,14 @@ pub(crate) struct Oracle {
     first: BTreeSet<Event>,
     /// The replayed events, each with its replay.
     replayed: BTreeMap<Event, u32>,
-    /// The cancelled replays, and whether the relay has had a new session since.
-    cancelled_replays: BTreeMap<u32, bool>,
+    /// The cancelled replays, each with the end of its request, or with `None` once the relay must know that request.
+    cancelled_replays: BTreeMap<u32, Option<Lsn>>,
 }
 
 fn is_sendable(at: Position, table: &Table) -> bool {
-    let has_sendable_state =
-        |row: &Row| matches!(row.state, State::Released | State::Waiting | State::Scheduled);
+    let has_sendable_state = |row: &Row| {
+        matches!(row.state, State::Released | State::Waiting | State::Scheduled) && !row.is_cancelled
+    };
     table.rows.get(&at).is_none_or(has_sendable_state) || table.database.decisions.is_awaited(at)
 }
 
@@ -70,8 +71,8 @@ impl Oracle {
         self.replayed.insert(event, replay);
     }
 
-    pub(crate) fn replay_cancelled(&mut self, replay: u32) {
-        self.cancelled_replays.insert(replay, false);
+    pub(crate) fn replay_cancelled(&mut self, replay: u32, end: Lsn) {
+        self.cancelled_replays.insert(replay, Some(end));
         self.accepted.extend(self.replayed.iter().filter(|(_, id)| **id == replay).map(|(event, _)| *event));
     }
 
@@ -87,7 +88,7 @@ impl Oracle {
             assert!(is_sendable(message.position, table), "{event:?} is published, and its row is {row:?}");
             // A cancellation does not apply to the events of the replay that have been quarantined.
             let is_cancelled =
-                self.replayed.get(&event).and_then(|id| self.cancelled_replays.get(id)) == Some(&true);
+                self.replayed.get(&event).and_then(|id| self.cancelled_replays.get(id)) == Some(&None);
             let has_failed = row.is_some_and(|row| row.state != State::Waiting);
             assert!(
                 !is_cancelled || has_failed,
@@ -107,7 +108,7 @@ impl Oracle {
         self.confirmed_in_session.clear();
         self.windows_of_session.clear();
         self.confirms.clear();
-        self.cancelled_replays.values_mut().for_each(|is_known| *is_known = true);
+        self.cancelled_replays.values_mut().for_each(|end| *end = None);
     }
 
     pub(crate) fn returned(&mut self, event: Event) {
@@ -179,8 +180,9 @@ impl Oracle {
     /// alone.
     fn may_be_overtaken(&self, aggregate: u32, table: &Table) -> BTreeSet<Event> {
         // Such an event can be overtaken before its row is stored.
-        let alone =
-            self.settings.scope == QuarantineScope::Event || self.settings.unrouted == Unrouted::Event;
+        let alone = self.settings.scope == QuarantineScope::Event
+            || self.settings.unrouted == Unrouted::Event
+            || is_replayed(aggregate);
         let may_be_overtaken = |row: &Row| row.state == State::Discarded || row.scope == Scope::Event;
         let rows =
             table.rows.values().filter(|row| row.event.aggregate == aggregate && may_be_overtaken(row));
@@ -190,7 +192,10 @@ impl Oracle {
             .collect()
     }
 
-    pub(crate) fn reported(&self, position: Lsn, wal: &Wal, table: &Table) {
+    pub(crate) fn reported(&mut self, position: Lsn, wal: &Wal, table: &Table) {
+        for end in self.cancelled_replays.values_mut() {
+            *end = end.filter(|&end| position < end);
+        }
         assert!(position.0 <= wal.end, "reported a position that was never written");
         for transaction in wal.transactions.iter().filter(|transaction| transaction.commit_lsn < position) {
             assert!(!transaction.skipped, "a skipped event at {} was acknowledged", transaction.commit_lsn);

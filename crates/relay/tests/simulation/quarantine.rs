@@ -134,6 +134,9 @@ impl Quarantine {
                 oracle.retry_cancelled(self.table.rows[at].event);
             }
         }
+        if matches!((&task, &result.output), (Task::AutoRetry, TaskOutput::Changed { rows: 1.., .. })) {
+            faults.count("quarantine: automatic retry");
+        }
         if matches!(result.output, TaskOutput::Pruned { rows: 1.., .. }) {
             faults.count("quarantine: row deleted");
         }

@@ -37,6 +37,10 @@ pub(crate) struct Row {
     command: Option<Position>,
     /// The last decision that changed the row.
     pub(crate) decision: Option<i64>,
+    /// An operator has stopped its retry, so an automatic retry leaves it alone.
+    is_held: bool,
+    /// The application has cancelled it before its due time. The relay learns that only by not finding it when it is due.
+    pub(crate) is_cancelled: bool,
     pub(crate) replay: Option<i64>,
     /// The row was pruned. It stays in the map for the oracle.
     pub(crate) deleted: bool,
@@ -109,6 +113,7 @@ impl Table {
                 let aggregates = keys.into_iter().filter(|key| !released(key)).collect();
                 TaskOutput::Changed { rows: rows.len() as u64, aggregates }
             }
+            Task::AutoRetry => self.auto_retry(),
             Task::Refresh(refresh) => self.refresh(refresh),
             Task::Prune { after, .. } => {
                 let rows = self.rows.iter_mut().filter(|(at, row)| !row.deleted && Some(**at) > *after);
@@ -154,6 +159,21 @@ impl Table {
         }
     }
 
+    /// Releases the first parked aggregate or independent row that is neither unmappable nor held by an operator.
+    fn auto_retry(&mut self) -> TaskOutput {
+        let mut units = BTreeMap::<_, Vec<_>>::new();
+        for (at, row) in self.rows.iter().filter(|(_, row)| row.is_undelivered()) {
+            units.entry(row.order_key().ok_or(*at)).or_default().push(*at);
+        }
+        let is_eligible = |row: &Row| row.state == State::Parked && !row.refused && !row.is_held;
+        let eligible = units.into_values().filter(|unit| unit.iter().all(|at| is_eligible(&self.rows[at])));
+        let rows = eligible.min().unwrap_or_default();
+        self.move_to(&rows, State::Released, None);
+        let released = self.rows.values().filter(|row| row.state == State::Released);
+        let aggregates: BTreeSet<_> = released.filter_map(Row::order_key).collect();
+        TaskOutput::Changed { rows: rows.len() as u64, aggregates: aggregates.into_iter().collect() }
+    }
+
     fn open(&self, positions: usize, slot: Lsn) -> TaskOutput {
         let mut parked: BTreeMap<AggregateHash, ParkedAggregate> = BTreeMap::new();
         for (at, row) in self.rows.iter().filter(|(_, row)| row.is_undelivered()) {
@@ -189,6 +209,8 @@ impl Table {
             due_us: None,
             command: None,
             decision: None,
+            is_held: false,
+            is_cancelled: false,
             replay: None,
             deleted: false,
         };
@@ -222,6 +244,9 @@ impl Table {
             let row = self.rows.get_mut(at).expect("it was found");
             row.state = state;
             row.command = command.or(row.command);
+            if command.is_some() {
+                row.is_held = state == State::Parked;
+            }
         }
     }
 

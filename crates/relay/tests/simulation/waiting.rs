@@ -112,7 +112,7 @@ impl Table {
         TaskOutput::Read { rows: units.iter().flat_map(of_unit).collect(), units: units.len() }
     }
 
-    fn read_due(&self, after: Option<DueRow>) -> TaskOutput {
+    fn read_due(&mut self, after: Option<DueRow>) -> TaskOutput {
         let scheduled = self.rows.iter().filter(|(_, row)| row.state == State::Scheduled);
         let scheduled = scheduled.filter_map(|(at, row)| Some(DueRow { due_us: row.due_us?, position: *at }));
         let mut later: Vec<_> = scheduled.filter(|row| Some(*row) > after).collect();
@@ -121,7 +121,13 @@ impl Table {
         let (due, rest) = later.split_at(later.iter().take(3).filter(|row| row.due_us <= now_us).count());
         let wait =
             |row: &DueRow| std::time::Duration::from_micros((row.due_us - now_us).max(0).cast_unsigned());
-        let rows = due.iter().map(|row| self.waiting_row(row.position)).collect();
+        let mut rows = Vec::new();
+        for DueRow { position, .. } in due {
+            match self.rows.get_mut(position).filter(|row| row.is_cancelled) {
+                Some(row) => row.state = State::Discarded,
+                None => rows.push(self.waiting_row(*position)),
+            }
+        }
         TaskOutput::Due { rows, last: due.last().copied(), wait: rest.first().map(wait) }
     }
 

@@ -273,6 +273,10 @@ pub(crate) const ELSEWHERE: u32 = 90_000;
 /// The aggregates of replayed events start at this id.
 pub(crate) const REPLAYED: u32 = 10_000;
 
+pub(crate) fn is_replayed(aggregate: u32) -> bool {
+    (REPLAYED..SCHEDULED).contains(&aggregate)
+}
+
 /// The aggregate whose events are scheduled.
 pub(crate) const SCHEDULED: u32 = 80_000;
 

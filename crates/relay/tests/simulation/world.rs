@@ -44,6 +44,7 @@ impl World {
         let mut options = Options::default();
         options.extra_lanes = EXTRA_LANES;
         options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
+        options.auto_retry = random.bool();
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
         let operator = Operator::new(random.u32(..4) == 0);

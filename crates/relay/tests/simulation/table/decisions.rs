@@ -85,7 +85,7 @@ impl Table {
             may_be_loaded |= matches!(row.state, State::Released | State::Waiting)
                 || row.state == State::Scheduled && row.due_us <= Some(now_us)
                 || row.decision.is_some_and(|id| id > decisions.seen || decisions.unsettled.contains(&id));
-            (row.state, row.decision) = (new_state, Some(number));
+            (row.state, row.decision, row.is_held) = (new_state, Some(number), action == Action::Park);
             changed.push(*at);
         }
         let hex = |key: &AggregateHash| {
