@@ -173,8 +173,8 @@ impl Model {
         let is_late = |item: &Item| item.state == State::Scheduled && self.events[&item.event].is_due;
         let unfinished = count(&[State::Unread, State::Outstanding, State::Spilled, State::Retrying]) > 0
             || copies.iter().any(is_late);
-        if unfinished || !relay.is_caught_up() {
-            // The result may stay unknown while an unrelated event holds the position back.
+        if unfinished || relay.process != Process::Running {
+            // Only a running relay can report that it has dropped the copy of a cancelled event.
             (self.report.wait, self.report.fails) =
                 if unfinished { (Wait::Briefly, Some(true)) } else { (Wait::No, Some(false)) };
             return possible(!is_paced);
