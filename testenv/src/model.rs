@@ -191,7 +191,7 @@ impl Runner {
                 due = Some(SystemTime::now() + delay);
             }
             let time = due.unwrap_or_else(SystemTime::now);
-            let first = (outcomes.len() > 1).then(|| outcomes[0].clone());
+            let first = (outcomes.len() > models.len()).then(|| outcomes[0].clone());
             let result = driver.step(step, outcomes, wait, time).await;
             due = due.filter(|_| !step.reaches_due_time());
             if due.is_some_and(|due| due <= SystemTime::now()) {

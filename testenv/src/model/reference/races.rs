@@ -154,7 +154,7 @@ impl Relay {
         settled.settle(setup, events, choices)?;
         for unit in self.units() {
             let is_named = unit.iter().any(|&at| named.contains(&self.items[at].event));
-            let is_changed = unit.iter().any(|&at| self.items[at] != settled.items[at]);
+            let is_changed = unit.iter().any(|&at| self.items[at].state != settled.items[at].state);
             if !is_named || !is_changed || !choices.either() {
                 continue;
             }
@@ -173,6 +173,7 @@ impl Relay {
                     self.record_delivery(at, events);
                 }
             }
+            // Quarantined events can have changed only because an automatic retry has begun.
             for &at in &unit[finished..] {
                 let item = &mut self.items[at];
                 item.state = item.state.after(Command::Retry).unwrap_or(item.state);
