@@ -45,10 +45,9 @@ impl Model {
             };
             for (_, item) in relay.items.iter_mut().enumerate().filter(is_retried) {
                 let event = &self.events[&item.event];
-                // A copy for another destination is not rebuilt.
-                item.is_malformed &= event.is_malformed || item.destination != Destination::Configured;
-                // Without its row, a message loses what only the row knew.
-                determined(event.has_row, "remapping an event without its row")?;
+                // A copy for another destination is not rebuilt. Without the row, only the route is, and it stays the same.
+                item.is_malformed &=
+                    event.is_malformed || !event.has_row || item.destination != Destination::Configured;
             }
         }
         if command == Command::Discard && matches!(selector, Selector::All | Selector::Aggregate(_)) {
