@@ -197,7 +197,7 @@ impl<'a> Driver<'a> {
                 finished = Some(self.request(request, relay, selector, wait)?.run().await?);
             }
             Step::Replay(mode, relay, selector) => {
-                finished = Some(self.replay(mode, relay, selector, wait).await?)
+                finished = Some(self.replay(mode, relay, selector, wait).await?);
             }
             Step::Erase(selector) => finished = Some(self.erase(selector, wait).run().await?),
             Step::During(decision, relay, selector, activity) => {

@@ -159,13 +159,13 @@ fn weight(model: &Model, step: Step, outcomes: &[Model]) -> u32 {
         Step::During(.., Activity::Emit(..)) if labels >= LABELS_MAX => 1,
         Step::During(.., Activity::Emit(..)) => 15,
         Step::During(..) if outcomes.len() > 1 => 120,
-        Step::During(..) => 40,
         Step::Request(..) | Step::Queue(QueueAction::Bind | QueueAction::Drain, ..) => 80,
         Step::Relay(RelayAction::Start | RelayAction::Recover | RelayAction::AutoRecover, _) => 100,
         Step::Relay(RelayAction::Forget | RelayAction::Dismiss, _) => 50,
-        Step::Queue(..) | Step::Database(DatabaseAction::FallDue) | Step::Relay(RelayAction::LoseSlot, _) => {
-            40
-        }
+        Step::During(..)
+        | Step::Queue(..)
+        | Step::Database(DatabaseAction::FallDue)
+        | Step::Relay(RelayAction::LoseSlot, _) => 40,
         Step::Replay(..) | Step::Erase(_) | Step::Database(_) => 15,
         Step::Row(..) | Step::CancelTimer(..) | Step::Relay(..) => 20,
     }

@@ -24,6 +24,7 @@ pub(crate) enum State {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Row {
     pub(crate) event: Event,
     pub(crate) scope: Scope,

@@ -283,7 +283,7 @@ impl Deployment {
                     self.repeats.contains(&message) || relay.repeats.contains(&message),
                     "{} must not have arrived; the model has it as {:?}",
                     describe(message),
-                    Vec::from_iter(items.map(|item| item.state))
+                    items.map(|item| item.state).collect::<Vec<_>>()
                 );
                 continue;
             };
