@@ -44,7 +44,7 @@ impl State {
             (Command::Park, Self::Retrying) => Some(Self::Quarantined),
             (Command::Discard, Self::Quarantined | Self::Retrying) => Some(Self::Discarded),
             (Command::Cancel, Self::Scheduled) => Some(Self::Cancelled),
-            (Command::Erase, Self::Unread | Self::Outstanding | Self::Erased) => None,
+            (Command::Erase, Self::Erased) => None,
             (Command::Erase, _) => Some(Self::Erased),
             _ => None,
         }
@@ -118,7 +118,13 @@ mod tests {
 
     fn row(state: State) -> Vec<String> {
         let mut cells = vec![name(state), format!("`{}`", state.found_as())];
-        cells.extend(COMMANDS.map(|(_, command)| state.after(command).map(name).unwrap_or_default()));
+        cells.extend(COMMANDS.map(|(_, command)| match state.after(command) {
+            // The manual has its own word for an erased event that leaves no row behind.
+            Some(State::Erased) if matches!(state, State::Unread | State::Outstanding) => {
+                "dropped".to_owned()
+            }
+            after => after.map(name).unwrap_or_default(),
+        }));
         cells.push(if state.is_replayable() { "sends a copy" } else { "" }.to_owned());
         cells.push(
             if state.keeps_row() || state == State::Erased { "" } else { "deletes the row" }.to_owned(),

@@ -100,8 +100,8 @@ impl Wait {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) wait: Wait,
-    /// Whether it must exit with 1 instead of 0, or `None` if both are correct.
-    pub(super) fails: Option<bool>,
+    /// Whether it must exit with 1 instead of 0.
+    pub(super) fails: bool,
     /// Numbers in its JSON output, by JSON pointer. Pointers that are joined by ` + ` stand for their sum.
     pub(super) counts: Vec<(&'static str, usize)>,
     /// A word that its notices must contain.
@@ -190,7 +190,7 @@ impl Model {
                 )
                 | Step::Replay(Replay::DuringUpdate | Replay::DuringVacuum, ..)
         );
-        next.report = Report { fails: Some(false), ..Report::default() };
+        next.report = Report::default();
         next.touched.clear();
         for relay in &mut next.relays {
             (relay.sent, relay.repeats, relay.has_dropped) = (Vec::new(), BTreeSet::new(), false);
@@ -568,7 +568,7 @@ mod tests {
         let model = earlier.iter().fold(Model::new(setup), |model, &step| model.after(step).unwrap());
         let result = |model: &Model| {
             let sent = model.relay(RelayName::First).sent.iter().map(|(message, _)| message.event.0);
-            (sent.collect(), model.report.fails.unwrap())
+            (sent.collect(), model.report.fails)
         };
         model.outcomes(last).unwrap().iter().map(result).collect()
     }

@@ -175,11 +175,10 @@ impl Finished {
     pub(super) fn check(&self, report: &Report, table: &str) -> Result<()> {
         let Self { line, output } = self;
         let json = serde_json::from_str(&output.stdout).unwrap_or(Value::Null);
-        let is_expected = |fails| output.code == Some(i32::from(fails));
         ensure!(
-            report.fails.map_or_else(|| is_expected(false) || is_expected(true), is_expected),
+            output.code == Some(i32::from(report.fails)),
             "postrider {line} must {}, but has {output}",
-            if report.fails == Some(true) { "fail" } else { "succeed" }
+            if report.fails { "fail" } else { "succeed" }
         );
         for &(pointers, count) in &report.counts {
             let pointers = pointers.replace("outbox", table);

@@ -69,6 +69,10 @@ impl Driver<'_> {
                 .with_context(|| format!("the {name} relay"))?;
             let deployment = &mut self.deployments[name as usize];
             deployment.repeats.extend(outcomes.iter().flat_map(|model| &model.relay(name).repeats));
+            // Once `erase` has returned, not even a duplicate of its events may arrive.
+            for item in outcomes[0].relay(name).items.iter().filter(|item| item.state == State::Erased) {
+                deployment.repeats.retain(|message| message.event != item.event);
+            }
             if outcomes.iter().all(|model| model.relay(name).is_caught_up()) {
                 deployment.repeats.clear();
             }

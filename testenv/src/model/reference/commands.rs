@@ -7,7 +7,6 @@ use super::relay::Destination;
 use super::{Event, EventId, Item, Model, Process, Relay, Wait};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Feature, RelayName, Replay, Request, Selector};
-use crate::source::Source;
 
 impl Model {
     pub(super) fn request(&mut self, request: Request, name: RelayName, selector: Selector) -> Accepted {
@@ -64,10 +63,10 @@ impl Model {
             |states: &[State]| affected.iter().filter(|&&at| states.contains(&relay.items[at].state)).count();
         let delivered = count(&[State::Delivered, State::Dropped]);
         if count(&[State::Retrying]) > 0 {
-            (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
+            (self.report.wait, self.report.fails) = (Wait::Briefly, true);
         } else {
             let is_retry = matches!(command, Command::Retry | Command::Send);
-            self.report.fails = Some(is_retry && delivered < affected.len());
+            self.report.fails = is_retry && delivered < affected.len();
             self.report.counts.extend([
                 ("/became/delivered", delivered),
                 ("/became/discarded", count(&[State::Discarded])),
@@ -175,7 +174,7 @@ impl Model {
         if unfinished || relay.process != Process::Running {
             // Only a running relay can report that it has dropped the copy of a cancelled event.
             (self.report.wait, self.report.fails) =
-                if unfinished { (Wait::Briefly, Some(true)) } else { (Wait::No, Some(false)) };
+                if unfinished { (Wait::Briefly, true) } else { (Wait::No, false) };
             return possible(!is_paced);
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
@@ -183,7 +182,7 @@ impl Model {
         let dropped = rows.len() - copies.len() + count(&[State::Cancelled]);
         let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", dropped)];
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
-        self.report.fails = Some(parked + unrouted > 0);
+        self.report.fails = parked + unrouted > 0;
         if is_paced {
             possible((2..100).contains(&rows.len()))?;
         }
@@ -217,24 +216,12 @@ impl Model {
         if items.clone().all(|item| item.state != State::Cancelled || item.is_withdrawn) {
             self.report.counts.push(("/discarded", items.filter(|item| item.state.is_stored()).count()));
         }
-        let is_wal = self.setup.source == Source::Wal;
+        // The command waits for no other event and for no stopped relay, so it always succeeds.
         for relay in &mut self.relays {
             relay.race_automatic_retry(&self.setup, &self.events, &mut self.choices);
-            // A relay without a slot can publish nothing but the rows of the outbox.
-            let is_passed = relay.is_caught_up() || is_wal && relay.process == Process::Lost;
-            if !is_passed {
-                self.report.wait = Wait::Briefly;
-                self.report.fails = self.report.fails.filter(|&fails| fails);
-            }
             for item in relay.items.iter_mut().filter(|item| erased.contains(&item.event)) {
-                match item.state.after(Command::Erase) {
-                    None if item.state != State::Erased => self.report.fails = Some(true),
-                    // The source may still send these again, which is why the command asks to be repeated.
-                    Some(_)
-                        if !is_passed
-                            && matches!(item.state, State::Delivered | State::Dropped | State::Missed) => {}
-                    None => {}
-                    Some(state) => (item.erased_as, item.state) = (Some(item.state), state),
+                if let Some(state) = item.state.after(Command::Erase) {
+                    (item.erased_as, item.state, item.is_halting) = (Some(item.state), state, false);
                 }
             }
         }

@@ -16,7 +16,7 @@ use crate::model::step::{
 };
 
 impl Model {
-    /// A race needs a running relay, and a stored event that the decision would stop.
+    /// A race needs a running relay, and an event that the decision would stop.
     pub(super) fn can_race(
         &self,
         decision: Decision,
@@ -109,7 +109,7 @@ impl Model {
                 Decision::Cancel => vec![events, ("/cancelled", after.len())],
                 _ => vec![events, ("/became/discarded", after.len()), ("/became/delivered", late)],
             };
-            (self.report.wait, self.report.fails) = (Wait::Fully, Some(true));
+            (self.report.wait, self.report.fails) = (Wait::Fully, true);
         }
         Ok(())
     }
@@ -122,11 +122,11 @@ impl Model {
         }
     }
 
-    /// The indexes of the stored items that the decision would stop now.
+    /// The indexes of the items that the decision would stop now.
     fn stoppable(&self, decision: Decision, name: RelayName, selector: Selector) -> Vec<usize> {
         let items = &self.relay(name).items;
         let is_erasable =
-            |item: &Item| item.state.is_stored() && is_match(&self.events[&item.event], selector);
+            |item: &Item| item.state.is_undelivered() && is_match(&self.events[&item.event], selector);
         match decision {
             Decision::Discard => self.select_stored(Command::Discard, name, selector).unwrap_or_default(),
             Decision::Cancel => self.select_stored(Command::Cancel, name, selector).unwrap_or_default(),
