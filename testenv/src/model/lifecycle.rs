@@ -44,7 +44,7 @@ impl State {
             (Command::Park, Self::Retrying) => Some(Self::Quarantined),
             (Command::Discard, Self::Quarantined | Self::Retrying) => Some(Self::Discarded),
             (Command::Cancel, Self::Scheduled) => Some(Self::Cancelled),
-            (Command::Erase, Self::Unread | Self::Outstanding | Self::Erased) => None,
+            (Command::Erase, Self::Erased) => None,
             (Command::Erase, _) => Some(Self::Erased),
             _ => None,
         }
@@ -74,6 +74,11 @@ impl State {
             self,
             Self::Outstanding | Self::Spilled | Self::Scheduled | Self::Quarantined | Self::Retrying
         )
+    }
+
+    /// Whether the event is undelivered and has a row in `postrider.quarantine`.
+    pub(super) fn is_stored(self) -> bool {
+        self.is_undelivered() && self != Self::Outstanding
     }
 
     /// The state that `find` prints if the relay is running and has acknowledged all that it can.
@@ -113,7 +118,13 @@ mod tests {
 
     fn row(state: State) -> Vec<String> {
         let mut cells = vec![name(state), format!("`{}`", state.found_as())];
-        cells.extend(COMMANDS.map(|(_, command)| state.after(command).map(name).unwrap_or_default()));
+        cells.extend(COMMANDS.map(|(_, command)| match state.after(command) {
+            // The manual has its own word for an erased event that leaves no row behind.
+            Some(State::Erased) if matches!(state, State::Unread | State::Outstanding) => {
+                "dropped".to_owned()
+            }
+            after => after.map(name).unwrap_or_default(),
+        }));
         cells.push(if state.is_replayable() { "sends a copy" } else { "" }.to_owned());
         cells.push(
             if state.keeps_row() || state == State::Erased { "" } else { "deletes the row" }.to_owned(),

@@ -7,7 +7,6 @@ use super::relay::Destination;
 use super::{Event, EventId, Item, Model, Process, Relay, Wait};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Feature, RelayName, Replay, Request, Selector};
-use crate::source::Source;
 
 impl Model {
     pub(super) fn request(&mut self, request: Request, name: RelayName, selector: Selector) -> Accepted {
@@ -18,10 +17,14 @@ impl Model {
             Request::Send => Command::Send,
             Request::Cancel => Command::Cancel,
         };
+        self.relays[name as usize].race_automatic_retry(&self.setup, &self.events, &mut self.choices);
         let selected = self.select_stored(command, name, selector)?;
         let relay = &mut self.relays[name as usize];
         self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
         self.report.counts.push(("/events", selected.len()));
+        if selected.is_empty() {
+            self.report.wait = Wait::Needless;
+        }
         if command == Command::Cancel {
             self.report.counts.push(("/cancelled", selected.len()));
             relay.execute(command, &selected);
@@ -41,10 +44,9 @@ impl Model {
             };
             for (_, item) in relay.items.iter_mut().enumerate().filter(is_retried) {
                 let event = &self.events[&item.event];
-                // A copy for another destination is not rebuilt.
-                item.is_malformed &= event.is_malformed || item.destination != Destination::Configured;
-                // Without its row, a message loses what only the row knew.
-                determined(event.has_row, "remapping an event without its row")?;
+                // A copy for another destination is not rebuilt. Without the row, only the route is, and it stays the same.
+                item.is_malformed &=
+                    event.is_malformed || !event.has_row || item.destination != Destination::Configured;
             }
         }
         if command == Command::Discard && matches!(selector, Selector::All | Selector::Aggregate(_)) {
@@ -56,29 +58,37 @@ impl Model {
             (0..before.len()).filter(|&at| before[at].state != relay.items[at].state).collect();
         self.touched.extend(affected.iter().map(|&at| before[at].event.0));
         self.report.counts.push(("/followers", affected.len() - selected.len()));
-        relay.settle(&self.setup, &self.events)?;
+        relay.settle(&self.setup, &self.events, &mut self.choices)?;
         let count =
             |states: &[State]| affected.iter().filter(|&&at| states.contains(&relay.items[at].state)).count();
         let delivered = count(&[State::Delivered, State::Dropped]);
         if count(&[State::Retrying]) > 0 {
-            (self.report.wait, self.report.fails) = (Wait::Briefly, Some(true));
+            (self.report.wait, self.report.fails) = (Wait::Briefly, true);
         } else {
             let is_retry = matches!(command, Command::Retry | Command::Send);
-            self.report.fails = Some(is_retry && delivered < affected.len());
+            self.report.fails = is_retry && delivered < affected.len();
             self.report.counts.extend([
                 ("/became/delivered", delivered),
                 ("/became/discarded", count(&[State::Discarded])),
             ]);
-            self.report.counts.push((
-                if is_retry { "/became/parked_again" } else { "/became/parked" },
-                count(&[State::Quarantined]),
-            ));
+            let quarantined = match (is_retry, self.setup.has(Feature::AutoRetry)) {
+                (false, _) => "/became/parked",
+                (true, false) => "/became/parked_again",
+                // An automatic retry may follow the failure at once.
+                (true, true) => "/became/parked_again + /became/released",
+            };
+            self.report.counts.push((quarantined, count(&[State::Quarantined])));
         }
         Ok(())
     }
 
     /// The indexes of the items that match `selector` and to whose state `command` applies.
-    fn select_stored(&self, command: Command, name: RelayName, selector: Selector) -> Accepted<Vec<usize>> {
+    pub(super) fn select_stored(
+        &self,
+        command: Command,
+        name: RelayName,
+        selector: Selector,
+    ) -> Accepted<Vec<usize>> {
         let items = &self.relay(name).items;
         let listed = |label, skipped| {
             let is_listed =
@@ -155,23 +165,24 @@ impl Model {
         {
             relay.push(&self.setup, event, Some(destination));
         }
-        relay.settle(&self.setup, &self.events)?;
+        relay.settle(&self.setup, &self.events, &mut self.choices)?;
         let copies = &relay.items[first..];
         let count = |states: &[State]| copies.iter().filter(|item| states.contains(&item.state)).count();
         let is_late = |item: &Item| item.state == State::Scheduled && self.events[&item.event].is_due;
         let unfinished = count(&[State::Unread, State::Outstanding, State::Spilled, State::Retrying]) > 0
             || copies.iter().any(is_late);
-        if unfinished || !relay.is_caught_up() {
-            // The result may stay unknown while an unrelated event holds the position back.
+        if unfinished || relay.process != Process::Running {
+            // Only a running relay can report that it has dropped the copy of a cancelled event.
             (self.report.wait, self.report.fails) =
-                if unfinished { (Wait::Briefly, Some(true)) } else { (Wait::No, Some(false)) };
+                if unfinished { (Wait::Briefly, true) } else { (Wait::No, false) };
             return possible(!is_paced);
         }
         let (parked, unrouted) = (count(&[State::Quarantined]), count(&[State::Dropped]));
         self.report.counts.extend([("/parked", parked), ("/unrouted", unrouted)]);
-        let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", rows.len() - copies.len())];
+        let dropped = rows.len() - copies.len() + count(&[State::Cancelled]);
+        let added = [("/scheduled", count(&[State::Scheduled])), ("/dropped", dropped)];
         self.report.counts.extend(added.into_iter().filter(|&(_, count)| count > 0));
-        self.report.fails = Some(parked + unrouted > 0);
+        self.report.fails = parked + unrouted > 0;
         if is_paced {
             possible((2..100).contains(&rows.len()))?;
         }
@@ -184,7 +195,7 @@ impl Model {
         for item in relay.items.iter_mut().filter(|item| item.is_replay) {
             self.touched.insert(item.event.0);
             if matches!(item.state, State::Unread | State::Outstanding | State::Spilled | State::Scheduled) {
-                (item.state, relay.has_hidden_work) = (State::Cancelled, true);
+                (item.state, relay.has_dropped) = (State::Cancelled, true);
             }
         }
     }
@@ -199,22 +210,18 @@ impl Model {
         }
         self.touched = erased.iter().map(|id| id.0).collect();
         self.report.counts.push(("/rows/outbox", rows));
-        let is_wal = self.setup.source == Source::Wal;
+        let items =
+            self.relays.iter().flat_map(|relay| &relay.items).filter(|item| erased.contains(&item.event));
+        // A row is scheduled until the relay notices that the application or `replay --cancel` has cancelled it.
+        if items.clone().all(|item| item.state != State::Cancelled || item.is_withdrawn) {
+            self.report.counts.push(("/discarded", items.filter(|item| item.state.is_stored()).count()));
+        }
+        // The command waits for no other event and for no stopped relay, so it always succeeds.
         for relay in &mut self.relays {
-            // A relay without a slot can publish nothing but the rows of the outbox.
-            let is_passed = relay.is_caught_up() || is_wal && relay.process == Process::Lost;
-            if !is_passed {
-                self.report.wait = Wait::Briefly;
-                self.report.fails = self.report.fails.filter(|&fails| fails);
-            }
+            relay.race_automatic_retry(&self.setup, &self.events, &mut self.choices);
             for item in relay.items.iter_mut().filter(|item| erased.contains(&item.event)) {
-                match item.state.after(Command::Erase) {
-                    None if item.state != State::Erased => self.report.fails = Some(true),
-                    // The source may still send these again, which is why the command asks to be repeated.
-                    Some(_)
-                        if !is_passed
-                            && matches!(item.state, State::Delivered | State::Dropped | State::Missed) => {}
-                    _ => item.state = State::Erased,
+                if let Some(state) = item.state.after(Command::Erase) {
+                    (item.erased_as, item.state, item.is_halting) = (Some(item.state), state, false);
                 }
             }
         }
@@ -243,7 +250,7 @@ impl Model {
     }
 }
 
-fn is_match(event: &Event, selector: Selector) -> bool {
+pub(super) fn is_match(event: &Event, selector: Selector) -> bool {
     match selector {
         Selector::All | Selector::AnyAge => true,
         Selector::Id(label) => event.id == EventId(label, 0),
