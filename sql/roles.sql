@@ -107,6 +107,7 @@ grant insert, delete on postrider.command to postrider_operator;
 grant execute on function postrider.decide to postrider_operator;
 -- `postrider erase` also needs DELETE on the outbox.
 grant execute on function postrider.erase to postrider_operator;
+grant execute on function postrider.erase_unstored to postrider_operator;
 grant execute on function postrider.cancel_stored to postrider_operator;
 
 -- Applications and operators cancel scheduled events. The relay deletes the cancellations that are no longer needed.

@@ -68,7 +68,7 @@ if exists (select from pg_class where relnamespace = to_regnamespace('postrider'
 end if;
 
 -- What operators ask of the relay, which reads the requests from its slot like events. A request whose argument has the
--- member "applied" only announces a change that postrider.decide has already made.
+-- member "applied" only announces a change that postrider.decide has already made, or carries an erasure.
 create table if not exists postrider.command (
     id           bigint generated always as identity primary key,
     verb         text not null,
@@ -110,7 +110,8 @@ create table if not exists postrider.relay (
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
     last_decision     bigint,               -- the id of the last request that postrider.decide has applied
     decisions_seen    jsonb                 -- the relay's session, the last of those ids that it has seen, and the ids
-                                            -- that still have an event at the broker: {"session", "id", "unsettled"}
+                                            -- that still have an event at the broker: {"session", "id", "unsettled"};
+                                            -- "erasures" and "delivered" are described at postrider.erase_unstored
 );
 
 -- Of a table that an earlier version made.
@@ -737,6 +738,58 @@ language sql security definer set search_path = pg_catalog, pg_temp as $$
 $$;
 
 revoke execute on function postrider.erase from public;
+
+-- Makes one relay drop the events with the given ids or aggregates that are committed but not stored, for `postrider erase`.
+-- The relay reads the request before the first event of each session, and no task stores such an event after this commit. A
+-- polling relay compares times instead of positions, because a recovery gives its unread events new positions.
+--
+-- The caller waits for the "sender" as it does after postrider.decide. If the broker has confirmed some of the events
+-- meanwhile, decisions_seen then has their number in "delivered", under the request's id.
+--
+-- The result is false if the relay ignores erasures, because it is older than release 0.4 or may not read the requests. A
+-- relay that follows them says so in decisions_seen, and one that has never run is assumed to.
+create or replace function postrider.erase_unstored(relay_name text, ids text[], aggregates bytea[]) returns boolean
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+declare
+    relay postrider.relay;
+    active text;
+    is_followed boolean;
+    request bigint;
+begin
+    -- A switch of the source replaces the row, so a statement that has waited for the switch finds none.
+    for attempt in 1..2 loop
+        select * into relay from postrider.relay r where r.slot = relay_name for update;
+        exit when found;
+    end loop;
+    if relay.slot is null then
+        return true;
+    end if;
+    active := postrider.active_session(relay_name);
+    is_followed := case
+        when active is not null then relay.decisions_seen @> jsonb_build_object('session', active, 'erasures', true)
+        when relay.decisions_seen is not null then relay.decisions_seen @> '{"erasures": true}'
+        when relay.source = 'polling' then relay.timeline = 0
+        else relay.watermark = relay.slot_lsn and relay.acknowledged_lsn is null end is true;
+
+    insert into postrider.command (verb, argument)
+    values ('discard', jsonb_strip_nulls(jsonb_build_object(
+        'slot', relay_name,
+        'applied', 0,
+        'sender', case when is_followed then active end,
+        'erasure', jsonb_build_object(
+            'ids', coalesce(ids, '{}'),
+            'aggregates', array(select encode(k, 'hex') from unnest(aggregates) k)) || case
+            when relay.source = 'polling' then
+                jsonb_build_object('until_us', (extract(epoch from clock_timestamp()) * 1000000)::bigint)
+            else jsonb_build_object('before', pg_current_wal_insert_lsn(),
+                'cluster', (select system_identifier::text from pg_control_system())) end)))
+    returning id into request;
+    update postrider.relay r set last_decision = request where r.slot = relay_name;
+    return is_followed;
+end
+$$;
+
+revoke execute on function postrider.erase_unstored from public;
 
 -- Cancels the given scheduled rows of one relay, for `postrider scheduled cancel`, and returns their number. Unlike
 -- postrider.cancel, it leaves other relays and replays of the same event alone.

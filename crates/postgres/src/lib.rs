@@ -90,7 +90,7 @@ pub mod internal {
     pub use crate::operator::replay::ReplayTo;
     pub use crate::operator::replay::control::ReplaySupport;
     pub use crate::operator::replay::location::RowLocation;
-    pub use crate::operator::requests::decision::Withdrawal;
+    pub use crate::operator::requests::Withdrawal;
     pub use crate::operator::retire::UnsentEvents;
     pub use crate::operator::scheduled::Cancellation;
     pub use crate::operator::skipped::Skipped;

@@ -3,10 +3,10 @@
 pub(crate) mod checks;
 pub(crate) mod cloud;
 mod columns;
+pub(crate) mod compat;
 pub(crate) mod coverage;
 mod gaps;
 pub(crate) mod inspect;
-pub(crate) mod lost_discards;
 pub(crate) mod own_tables;
 pub(crate) mod relay_row;
 pub(crate) mod restore;

@@ -4,18 +4,14 @@
 //! `postrider.relay`, which waits for any write of an earlier session and for any decision of an operator. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
-mod auto_retry;
 mod compat;
 mod decisions;
-mod deleted_rows;
 mod headers;
-mod heads;
-mod load_index;
-mod mark_results;
+mod index;
 mod more_messages;
-mod next_batch;
 mod prune;
 pub(crate) mod rehearsal;
+mod retry;
 pub(crate) mod rewrite;
 mod store;
 mod text_encoding;
@@ -31,7 +27,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use postrider_relay::OperatorAction::{Discard, Park, Retry};
 use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::quarantine::task::{RowCounts, RowToStore, Task, TaskOutput, TaskResult};
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{Lsn, Position};
 use tokio::time::timeout;
 use tokio_postgres::types::{ToSql, Type};
@@ -200,7 +196,8 @@ impl Quarantine {
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
              select 1 from postrider.relay r where {row} and ({needs_lock}{records_session}) for update;
-             select slot, to_jsonb(r) ->> 'last_decision' from postrider.relay r where {row};
+             select slot, j ->> 'last_decision' as last, j #>> '{{decisions_seen,id}}' as seen
+             from postrider.relay r, to_jsonb(r) j where {row};
              select {holder_and_position};
              select {level} as level, exists (select from pg_class
                where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
@@ -209,15 +206,16 @@ impl Quarantine {
         let Session { client, server, .. } = &*self.admin.0;
         let answer = client.raw.simple_query(&begin).await;
         let answer = answer.map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
-        let (mut recorded, mut last_decision) = (false, 0);
+        let (mut recorded, mut last_decision, mut seen_decision) = (false, 0, 0);
         let mut holder = None;
         let mut confirmed = None;
         let (mut schema, mut is_unlogged) = (SchemaLevel::default(), false);
         for message in &answer {
             match message {
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => {
-                    (recorded, last_decision) =
-                        (true, row.get(1).and_then(|id| id.parse().ok()).unwrap_or_default());
+                    let id =
+                        |column: &str| row.get(column).and_then(|id| id.parse().ok()).unwrap_or_default();
+                    (recorded, last_decision, seen_decision) = (true, id("last"), id("seen"));
                 }
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "pid" => {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
@@ -242,6 +240,7 @@ impl Quarantine {
                 schema,
                 is_unlogged,
                 last_decision,
+                seen_decision,
                 change: Mutex::default(),
                 row_by_row: false,
             }),
@@ -359,6 +358,8 @@ struct Transaction<'a> {
     is_unlogged: bool,
     /// See [`TaskResult::last_decision`].
     last_decision: i64,
+    /// The relay has stopped the events of the decisions up to this one.
+    seen_decision: i64,
     /// See [`TaskResult::change`].
     change: Mutex<RowCounts>,
 }
@@ -369,7 +370,7 @@ const PIPELINED: usize = 256;
 impl Transaction<'_> {
     /// Runs the task and commits.
     async fn run(self, task: &Task) -> Result<TaskResult, Error> {
-        self.record_session().await?;
+        self.record_session(task).await?;
         let output = self.perform(task).await?;
         self.owner.admin.end(self.what, "commit").await?;
         let change = self.change.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -382,8 +383,7 @@ impl Transaction<'_> {
             Task::Positions { after, positions } => {
                 TaskOutput::Positions(self.positions(*after, *positions).await?)
             }
-            Task::Store(rows) if rows.iter().any(RowToStore::is_waiting) => self.store_waiting(rows).await?,
-            Task::Store(rows) => self.store_failed(rows).await?,
+            Task::Store(rows) => self.store(rows).await?,
             Task::Request { action: Retry, request, arrival } => self.release(request, *arrival).await?,
             Task::Request { action: Discard, request, arrival } => self.discard(request, *arrival).await?,
             Task::Request { action: Park, request, arrival } => self.park(request, *arrival).await?,
@@ -479,9 +479,9 @@ impl Transaction<'_> {
         Ok(touched)
     }
 
-    /// Runs a query that returns aggregate hashes.
+    /// Runs a query that returns the column `aggregate_key`.
     async fn keys(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<AggregateHash>, Error> {
-        self.query(statement, parameters, |row| key(row, 0)).await
+        self.query(statement, parameters, key).await
     }
 
     async fn batch(&self, statements: &str) -> Result<(), Error> {
@@ -498,6 +498,13 @@ impl Transaction<'_> {
     }
 }
 
-fn key(row: &Row, column: usize) -> Result<AggregateHash, RowError> {
-    Ok(AggregateHash(row.try_get::<_, &[u8]>(column)?.try_into()?))
+/// Reads the column `aggregate_key`.
+fn key(row: &Row) -> Result<AggregateHash, RowError> {
+    Ok(AggregateHash(row.try_get::<_, &[u8]>("aggregate_key")?.try_into()?))
+}
+
+/// Reads the columns `commit_lsn` and `index`.
+fn row_position(row: &Row) -> Result<Position, RowError> {
+    let first = row.columns().iter().position(|column| column.name() == "commit_lsn");
+    position::position(row, first.ok_or("the result has no position")?)
 }

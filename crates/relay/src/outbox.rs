@@ -4,6 +4,7 @@ mod column_type;
 mod columns;
 mod command;
 mod epoch;
+mod erasure;
 mod extra;
 mod json_path;
 mod relation;
@@ -15,6 +16,7 @@ pub use columns::{Columns, Role, Source};
 pub use command::{Command, Decision, OperatorAction, Request};
 pub(crate) use command::{OperatorRequest, Replay, StoredRequest};
 pub use epoch::EpochUnit;
+pub use erasure::{Erasures, EventIdentity};
 pub use extra::{Extra, ExtraError, ExtraPlace};
 pub(crate) use json_path::columns_of;
 #[cfg(test)]

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use crate::context::{Context, HoldCause, QuarantineScope, Settings};
 use crate::message::{AggregateKey, Message};
+use crate::pgoutput::Position;
 
 use aggregates::{Aggregates, Next, SendClass};
 use exchanges::Exchanges;
@@ -66,6 +67,8 @@ pub(crate) struct Scheduler {
     retries_first: bool,
     /// The number of confirmed messages. A change shows that the broker works.
     confirms: u64,
+    /// The erased events of which the broker has confirmed a message.
+    erased_confirms: Vec<Position>,
     /// Send one ordinary window before the next message that may have closed the connection, to find out
     /// whether the broker works.
     others_first: bool,
@@ -99,6 +102,7 @@ impl Scheduler {
             hold: Hold::new(settings.scope == QuarantineScope::Halt, settings.burst_events),
             retries_first: false,
             confirms: 0,
+            erased_confirms: Vec::new(),
             others_first: false,
             broker_is_suspect: false,
         }

@@ -3,8 +3,9 @@
 //!
 //! The state machine does not access the table itself. It issues a [`Task`], and the caller runs it and returns the
 //! result. `failed` handles the events that cannot be delivered, `waiting` the spilled and scheduled ones, and
-//! `decisions` the changes that operators make to the table.
+//! `decisions` the changes that operators make to the table. `compat` executes the requests of earlier releases.
 
+mod compat;
 mod decisions;
 mod failed;
 mod row;
@@ -18,9 +19,7 @@ pub(crate) mod waiting;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ack::PendingAck;
 use crate::context::Context;
-use crate::outbox::Command;
 use crate::publish::{AckTarget, RetriedRow, Scheduler};
 
 use decisions::Decisions;
@@ -83,17 +82,14 @@ impl Quarantine {
         self.decisions = Decisions::default();
     }
 
-    /// Queues an operator's request. `ack` completes when the request has been executed.
-    pub(crate) fn submit(&mut self, cx: &mut Context, command: Command, ack: PendingAck) {
-        let Command { verb, request, .. } = command;
-        let bytes = buffer_bytes(&request);
-        cx.buffer.add(bytes);
-        self.tasks.push(Item::Request(verb, request, Some((ack, bytes))));
-    }
-
     /// Notes that the stream had a request that starts or cancels replays.
     pub(crate) fn on_replay_control(&mut self) {
         self.waiting.on_replay_control();
+    }
+
+    /// Notes that the relay is sending events while the stream is late or has ended.
+    pub(crate) fn on_behind(&mut self) {
+        self.waiting.on_behind();
     }
 
     /// Notes that reading is paused because the buffer is full.
@@ -150,9 +146,13 @@ impl Quarantine {
     }
 
     /// Lets the new events of an aggregate without undelivered rows be published again. It stays parked while one of its
-    /// events waits to be stored or a discarded one may be at the broker, so that later events cannot overtake those.
+    /// events waits to be stored or a discarded one may be at the broker, so that later events cannot overtake those. It
+    /// also stays parked while the stream may have followers that were discarded with it.
     fn unpark(&mut self, key: AggregateHash) {
-        if !self.tasks.is_storing(key) && !self.retries.is_loaded(Unit::Aggregate(key)) {
+        if !self.tasks.is_storing(key)
+            && !self.retries.is_loaded(Unit::Aggregate(key))
+            && !self.decisions.has_unread_followers(key)
+        {
             self.index.unpark(key);
         }
     }
@@ -161,7 +161,7 @@ impl Quarantine {
     pub(crate) fn next_task(
         &mut self,
         cx: &mut Context,
-        scheduler: &Scheduler,
+        scheduler: &mut Scheduler,
         now: Duration,
         draining: bool,
     ) -> Option<(TaskId, Arc<Task>)> {
@@ -175,7 +175,7 @@ impl Quarantine {
         if preconditions.can_publish && has_rows_to_retry && self.auto_retry.start(now) {
             self.tasks.push(Item::AutoRetry);
         }
-        self.queue_refreshes();
+        self.queue_refreshes(scheduler);
         let (undelivered, decisions) = (self.index.undelivered, &self.decisions);
         self.waiting.watch_decisions(undelivered > 0, decisions.unread_after());
         let other = |waiting: &mut WaitingRows| {

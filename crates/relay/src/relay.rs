@@ -161,6 +161,9 @@ impl Relay {
         if self.is_full() {
             self.quarantine.on_paused(now.mono);
         }
+        if self.transaction.is_cut_off && self.cx.buffer.events > 0 {
+            self.quarantine.on_behind();
+        }
         let withhold_open = !self.wants_frames();
         // The position of a backfill can lie after events that it must precede, and the table is read by position.
         let may_spill = !self.draining && !self.mapper.is_backfill();

@@ -1,27 +1,33 @@
-//! Removes the data of some events from the outbox, its archive and the quarantine, for `postrider erase`.
+//! Removes the data of some events from the outbox, its archive and the quarantine, and makes the relays drop those that
+//! they have not stored, for `postrider erase`.
 
 use postrider_relay::Columns;
 use tokio_postgres::Row;
+use tokio_postgres::types::Type;
 
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::operator::compat;
 use crate::operator::events::{EventFilter, searchable_outboxes};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
-use crate::operator::requests::decision::Withdrawal;
-use crate::operator::spellings::canonical_uuid;
+use crate::operator::requests::Withdrawal;
+use crate::operator::spellings::{aggregate_hashes, canonical_uuid, id_spellings};
 use crate::operator::stored_events::IS_ERASED;
-use crate::preflight::coverage::table_array;
-use crate::preflight::source_kind::Source;
+use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::untrusted_code::Access;
-use crate::prune::delivered::WRITE_WAL;
-use crate::sql::quote::{literal, quoted, text_array};
+use crate::sql::quote::{quoted, text_array};
 use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
 const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
+
+/// The SQL condition that the relay has not reported the result of the last decision about the row `q`.
+const IS_UNSETTLED: &str = "exists (select from postrider.relay r where r.slot = q.slot
+    and (q.command_id > (r.decisions_seen ->> 'id')::bigint or r.decisions_seen -> 'unsettled' @> to_jsonb(q.command_id)))";
 
 /// Deletes the matching rows of the outbox tables and the archive, or only counts them. Returns each table's name
 /// and count.
@@ -47,7 +53,7 @@ pub async fn erase_rows(
             preflight::require_trusted_code(admin, &table.name, Access::Delete).await?;
             format!("with deleted as (delete {rows} returning 1) select count(*) from deleted")
         };
-        let count = commit_separately(admin, &statement).await.map_err(|error| {
+        let count = commit_separately(admin, &statement, &[]).await.map_err(|error| {
             let (name, role) = (&table.name, quoted(&admin.0.server.user));
             error.if_denied_on(&[&name.schema, &name.table], |problem| {
                 problem.why = format!("role {role} may not delete from {name}");
@@ -63,7 +69,7 @@ pub async fn erase_rows(
 }
 
 /// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, how many of
-/// them were undelivered, and the decision. An id that is not a UUID names another event for a relay that reads other tables.
+/// them were undelivered, and the decision.
 pub async fn erase_stored(
     admin: &Admin,
     target: &RelayTarget,
@@ -71,24 +77,20 @@ pub async fn erase_stored(
     dry_run: bool,
 ) -> Result<(u64, u64, Withdrawal), Error> {
     let local_ids = text_array(filter.ids.iter().filter(|id| canonical_uuid(id).is_none()));
-    let rows = format!(
-        "from postrider.quarantine q where not {IS_ERASED} and {}
-           and (q.outbox_id = any ({local_ids}) and q.slot in (
-             select r.slot from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
-             where r.slot <> {} group by r.slot having every(e.value ->> 'table' <> all ({})))) is not true",
-        filter.stored_condition(),
-        literal(target.slot()),
-        table_array(target)
+    let others = text_array(relays_of_other_tables(admin, target).await?);
+    // A repeated command waits again for the rows that the relay may still be sending.
+    let is_unsettled = SchemaLevel::read(admin).await?.or_null(SchemaLevel::DECISIONS, IS_UNSETTLED);
+    let erase = "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))";
+    let statement = format!(
+        "select count(*) filter (where not {IS_ERASED}) as rows, count(*) filter (where q.state not in {FINAL}) as undelivered,
+           now() as at, {}
+         from postrider.quarantine q
+         where (not {IS_ERASED} or {is_unsettled}) and {}
+           and (q.outbox_id = any ({local_ids}) and q.slot = any ({others})) is not true",
+        if dry_run { "null" } else { erase },
+        filter.stored_condition()
     );
-    let undelivered = format!("select count(*) {rows} and q.state not in {FINAL}");
-    let undelivered = commit_separately(admin, &undelivered).await?[0].get::<_, i64>(0).cast_unsigned();
-    let result = if dry_run {
-        "count(*)"
-    } else {
-        "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))"
-    };
-    let statement = format!("select {result} as rows, now() as at {rows}");
-    let result = commit_separately(admin, &statement).await.map_err(|error| {
+    let result = commit_separately(admin, &statement, &[]).await.map_err(|error| {
         error.if_denied(|problem| {
             let role = quoted(&admin.0.server.user);
             problem.why = format!("role {role} may not erase quarantined events");
@@ -96,48 +98,99 @@ pub async fn erase_stored(
                 vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
         })
     })?;
-    let count = result[0].get::<_, i64>("rows").cast_unsigned();
+    let [count, undelivered] =
+        ["rows", "undelivered"].map(|column| result[0].get::<_, i64>(column).cast_unsigned());
     Ok((count, undelivered, Withdrawal { at: result[0].get("at") }))
 }
 
-/// Returns each relay's name, and a position after all events that have been committed for it.
-pub async fn relay_ends(admin: &Admin) -> Result<Vec<(String, postrider_relay::Lsn)>, Error> {
-    let mut ends = Vec::new();
-    for row in
-        admin.query(WHAT, Operation::Operate, "select slot from postrider.relay order by 1", &[]).await?
-    {
-        let slot: String = row.get(0);
-        let end = preflight::source_end(admin, &slot).await?;
-        ends.push((slot, end));
-    }
-    admin.query(WHAT, Operation::Operate, WRITE_WAL, &[]).await?;
-    Ok(ends)
+/// The decision that makes all relays drop the matching events that they have not stored.
+#[derive(Debug)]
+pub struct Erasure {
+    /// This is `None` if there is no relay, or the schema or the role lacks `postrider.erase_unstored`.
+    pub withdrawal: Option<Withdrawal>,
+    /// The relays that ignore the decision, and deliver or store the events.
+    pub outdated: Vec<String>,
 }
 
-/// Whether the relay has no unfinished backfill, and no event left to read before this position. A missing or invalidated
-/// slot has none, because its replacement starts later.
-pub async fn has_passed(admin: &Admin, slot: &str, end: postrider_relay::Lsn) -> Result<bool, Error> {
-    let source = preflight::source_for(admin, Operation::Operate, slot).await?;
-    let statement = format!(
-        "select from postrider.relay r
-         where r.slot = $1 and (r.existing_sent < r.existing_rows) is not true and ({} >= '{end}' or {} and not exists (
-           select from pg_replication_slots
-           where slot_name = $1 and database = current_database() and wal_status is distinct from 'lost'))",
-        source.confirmed_sql(slot),
-        source == Source::Wal
-    );
-    admin.exists(WHAT, Operation::Operate, &statement, &[slot]).await
+/// Commits an [`Erasure`].
+pub async fn erase_unstored(
+    admin: &Admin,
+    target: &RelayTarget,
+    filter: &EventFilter,
+) -> Result<Erasure, Error> {
+    let all = relays(admin, "select slot from postrider.relay order by slot", &[]).await?;
+    if !compat::may_call(admin, "erase_unstored").await? {
+        return Ok(Erasure { withdrawal: None, outdated: all });
+    }
+    // A relay that is just starting would be taken for an outdated one.
+    for slot in &all {
+        compat::is_applied_at_commit(admin, slot).await?;
+    }
+    let ids = id_spellings(&filter.ids);
+    let uuids: Vec<_> = ids.iter().filter(|id| canonical_uuid(id).is_some()).collect();
+    let parameters: [Parameter<'_>; 4] = [
+        (&ids, Type::TEXT_ARRAY),
+        (&aggregate_hashes(&filter.aggregates), Type::BYTEA_ARRAY),
+        (&relays_of_other_tables(admin, target).await?, Type::TEXT_ARRAY),
+        (&uuids, Type::TEXT_ARRAY),
+    ];
+    let rows = commit_separately(admin, include_str!("erase/unstored.sql"), &parameters).await?;
+    let outdated = rows.iter().filter(|row| !row.get::<_, bool>("is_followed")).map(|row| row.get("slot"));
+    Ok(Erasure {
+        withdrawal: rows.first().map(|row| Withdrawal { at: row.get("at") }),
+        outdated: outdated.collect(),
+    })
+}
+
+/// Returns how many stored events stay discarded, and how many events the broker has confirmed after all. Call this after
+/// [`Withdrawal::wait`]. A schema before release 0.4 does not tell.
+pub async fn erasure_outcome(admin: &Admin, erasure: Withdrawal) -> Result<Option<[u64; 2]>, Error> {
+    if SchemaLevel::read(admin).await? < SchemaLevel::DECISIONS {
+        return Ok(None);
+    }
+    let (statement, at) = (include_str!("erase/outcome.sql"), (&erasure.at as _, Type::TIMESTAMPTZ));
+    let rows = admin.query_within(WHAT, Operation::Operate, SCAN_TIMEOUT, statement, &[at]).await?;
+    Ok(Some(["discarded", "delivered"].map(|column| rows[0].get::<_, i64>(column).cast_unsigned())))
+}
+
+/// Returns the relays that have unsent events from before the erasure in `postrider.existing` or `postrider.captured`.
+pub async fn relays_with_copies(admin: &Admin, erasure: Withdrawal) -> Result<Vec<String>, Error> {
+    let mut slots =
+        relays(admin, "select slot from postrider.relay where existing_sent < existing_rows", &[]).await?;
+    if preflight::has_polling_schema(admin).await? {
+        let statement = "select slot from postrider.relay where case when source = 'polling' then
+            (postrider.polling_status(slot) ->> 'oldest_pending_seconds')::float8 > extract(epoch from clock_timestamp() - $1) end";
+        slots.extend(relays(admin, statement, &[(&erasure.at, Type::TIMESTAMPTZ)]).await?);
+    }
+    Ok(slots)
+}
+
+/// Returns the relays that read none of the target's tables. For them, an id that is not a UUID names another event.
+async fn relays_of_other_tables(admin: &Admin, target: &RelayTarget) -> Result<Vec<String>, Error> {
+    let statement = "select r.slot from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
+        where r.slot <> $1 group by r.slot having every(e.value ->> 'table' <> all ($2))";
+    let tables: Vec<_> = target.tables().iter().map(ToString::to_string).collect();
+    relays(admin, statement, &[(&target.slot(), Type::TEXT), (&tables, Type::TEXT_ARRAY)]).await
+}
+
+async fn relays(admin: &Admin, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<String>, Error> {
+    let rows = admin.query_within(WHAT, Operation::Operate, SCAN_TIMEOUT, statement, parameters).await?;
+    Ok(rows.iter().map(|row| row.get("slot")).collect())
 }
 
 /// Runs a statement, and repeats it after a lock timeout. The commit is sent only after the answer, so that the statement
 /// has no effect if the command ends meanwhile.
-async fn commit_separately(admin: &Admin, statement: &str) -> Result<Vec<Row>, Error> {
+async fn commit_separately(
+    admin: &Admin,
+    statement: &str,
+    parameters: &[Parameter<'_>],
+) -> Result<Vec<Row>, Error> {
     let mut attempts_left = LOCK_ATTEMPTS;
     loop {
         attempts_left -= 1;
         admin.begin(WHAT).await?;
         source::create_helper_functions(admin, WHAT, statement).await?;
-        let result = admin.query_within(WHAT, Operation::Relay, SCAN_TIMEOUT, statement, &[]).await;
+        let result = admin.query_within(WHAT, Operation::Relay, SCAN_TIMEOUT, statement, parameters).await;
         let ended = admin.end(WHAT, if result.is_ok() { "commit" } else { "rollback" }).await;
         match result {
             Err(error) if attempts_left > 0 && error.is_conflict() => {}

@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Position, Reason};
 use tokio_postgres::types::{ToSql, Type};
 
 use crate::connect::client::Parameter;
-use crate::operator::spellings::{aggregate_spellings, id_spellings};
+use crate::operator::spellings::{aggregate_hashes, id_spellings};
 use crate::quarantine::EVENT_OR_REPLAY_CANCELLED;
 use crate::sql::position;
 use crate::sql::state::RowState::Scheduled;
@@ -42,11 +41,6 @@ impl Filter {
     }
 }
 
-/// The SQL condition that the row `q` is scheduled and not cancelled.
-pub(super) fn pending() -> String {
-    format!("q.state = {Scheduled} and not {EVENT_OR_REPLAY_CANCELLED}")
-}
-
 /// The condition of a `where` on `postrider.quarantine q`, and its parameters, numbered from $1.
 pub(crate) struct Condition {
     /// Joined with AND.
@@ -68,9 +62,11 @@ impl Condition {
             condition.and("q.message_id = any({})", id_spellings(&filter.ids), Type::TEXT_ARRAY);
         }
         if !filter.aggregates.is_empty() {
-            let keys = aggregate_spellings(&filter.aggregates);
-            let keys = keys.map(|key| AggregateHash::of(&key).0.to_vec());
-            condition.and("q.aggregate_key = any({})", keys.collect::<Vec<_>>(), Type::BYTEA_ARRAY);
+            condition.and(
+                "q.aggregate_key = any({})",
+                aggregate_hashes(&filter.aggregates),
+                Type::BYTEA_ARRAY,
+            );
         }
         if !filter.reasons.is_empty() {
             let names: Vec<&str> = filter.reasons.iter().map(|reason| reason.as_str()).collect();
@@ -82,6 +78,13 @@ impl Condition {
         if !filter.positions.is_empty() {
             condition.at_positions(&filter.positions);
         }
+        condition
+    }
+
+    /// The matching rows that are scheduled and not cancelled.
+    pub(super) fn of_pending(slot: &str, filter: &Filter) -> Self {
+        let mut condition = Self::of(slot, filter);
+        condition.require(&format!("q.state = {Scheduled} and not {EVENT_OR_REPLAY_CANCELLED}"));
         condition
     }
 

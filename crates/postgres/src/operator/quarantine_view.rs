@@ -160,17 +160,45 @@ pub async fn parked_positions(
     found.iter().map(position).collect::<Result<_, _>>().map_err(unreadable)
 }
 
+/// Returns the positions of the `rows` matching scheduled events that are due first.
+pub async fn scheduled_positions(
+    admin: &Admin,
+    slot: &str,
+    filter: &Filter,
+    rows: u64,
+) -> Result<Vec<Position>, Error> {
+    let condition = Condition::of_pending(slot, filter);
+    let statement = format!(
+        "select q.commit_lsn, q.index from postrider.quarantine q
+         where {} order by q.due_at, q.commit_lsn, q.index limit {}",
+        condition.text(),
+        i64::try_from(rows).unwrap_or(i64::MAX)
+    );
+    let found = query_quarantine(admin, "list the scheduled events", &statement, &condition).await?;
+    found.iter().map(|row| position::position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+}
+
 /// The rows at these positions, in their order.
 pub async fn parked_events(
     admin: &Admin,
     slot: &str,
     positions: &[Position],
 ) -> Result<Vec<ParkedEvent>, Error> {
+    events_at(admin, slot, positions, TEXT_MAX).await
+}
+
+/// Like [`parked_events`], with at most `text_max` characters of each text.
+pub(super) async fn events_at(
+    admin: &Admin,
+    slot: &str,
+    positions: &[Position],
+    text_max: u32,
+) -> Result<Vec<ParkedEvent>, Error> {
     let mut condition = Condition::of_slot(slot);
     condition.at_positions(positions);
     let statement = format!(
         "select {} from postrider.quarantine q where {} order by q.commit_lsn, q.index",
-        event_json(Some(TEXT_MAX)),
+        event_json(Some(text_max)),
         condition.text()
     );
     let found = query_quarantine(admin, "list the quarantine", &statement, &condition).await?;

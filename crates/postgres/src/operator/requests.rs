@@ -1,30 +1,35 @@
 //! Makes the decisions of `quarantine retry`, `discard` and `park`, and tracks their results.
 //!
-//! One statement selects the rows and passes them to `postrider.decide` in `sql/schema.sql`, which changes them and
-//! notifies the relay. Without that function, the statement submits a request for the relay to execute. A large request is
-//! split over several rows of `postrider.command` in the same transaction.
+//! `requests/select.sql` selects the rows. `postrider.decide` in `sql/schema.sql` then changes them and notifies the relay,
+//! with one or more rows of `postrider.command`.
 
-pub(crate) mod decision;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant, SystemTime};
 
-use postrider_relay::{Lsn, OperatorAction};
+use postrider_relay::{Lsn, OperatorAction, Position, Reason as Failure};
 use serde::Deserialize;
+use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
-use self::decision::Withdrawal;
+use super::compat::{self, Backlogs, Unapplied};
+use super::filter::Filter;
+use super::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, events_at, scheduled_positions};
+use super::spellings::{aggregate_hashes, id_spellings};
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::operator::filter::{Condition, Filter, pending};
-use crate::operator::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json, query_quarantine};
 use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
+use crate::sql::position;
 use crate::sql::quote::quoted;
-use crate::sql::state::RowState::{Delivered, Discarded, Parked, Released, Scheduled};
-use crate::sql::state::{FINAL, States, UNDELIVERED};
+use crate::sql::state::RowState::{Delivered, Discarded, Parked, Released};
 use crate::sql::target::RelayTarget;
-use crate::sql::text::{Sql, sql};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const DECIDE: &str = "select requests, changed is not null as is_applied, now() as at from postrider.decide($1, $2, $3, $4, $5, $6)";
 
 /// A committed request.
 #[derive(Clone, Debug)]
@@ -39,20 +44,23 @@ pub struct SubmittedRequest {
     pub aggregates: u64,
     verb: OperatorAction,
     slot: String,
-    source: Source,
-    /// The WAL position when the rows were selected. Later events are not part of the request.
+    /// The end of the source when the rows were selected. Later events are not part of the request.
     chosen_lsn: PgLsn,
-    /// A WAL position after the request's commit.
-    written_lsn: Lsn,
-    /// Set if the rows were changed when the request committed.
-    applied: Option<Withdrawal>,
+    effect: Effect,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Effect {
+    /// The rows were changed when the request committed.
+    Applied(Withdrawal),
+    Unapplied(Unapplied),
 }
 
 impl SubmittedRequest {
     /// Fails if a request would depend on the relay to execute it, and no relay would receive it.
     #[doc(hidden)]
     pub async fn check_possible(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-        if decision::is_applied_at_commit(admin, target.slot()).await? {
+        if compat::is_applied_at_commit(admin, target.slot()).await? {
             return Ok(());
         }
         check_relay_reads_requests(admin, target).await
@@ -61,7 +69,7 @@ impl SubmittedRequest {
     /// Whether the rows were changed when the request committed.
     #[doc(hidden)]
     pub fn is_applied(&self) -> bool {
-        self.applied.is_some()
+        matches!(self.effect, Effect::Applied(_))
     }
 }
 
@@ -98,105 +106,95 @@ pub struct EventResult {
     pub ours: bool,
 }
 
-/// The CTE `asked`, which applies the action in `source` to the rows of `keys` and `chosen`.
-const DECIDE: &str = "
-asked as (
-  select d.requests, d.changed is not null as is_applied
-  from (select array_agg(c.commit_lsn) as lsns, array_agg(c.index) as indexes from chosen c where not c.whole) p, source s,
-    postrider.decide($1, s.action, array(select k.key from keys k), p.lsns, p.indexes, s.end_lsn) d)";
-
-/// Replaces [`DECIDE`] for a schema or a role without that function. It only submits the request.
-const SUBMIT: &str = "
-entries as (
-  select 'aggregates' as list, encode(k.key, 'hex') as entry from keys k
-  union all
-  select 'positions', c.commit_lsn::text || '/' || c.index from chosen c where not c.whole),
-parts as (select e.list, e.entry, (row_number() over (order by e.list, e.entry) - 1) / 1000 as part from entries e),
-inserted as (
-  insert into postrider.command (verb, argument)
-  select (select s.action from source s), jsonb_build_object('slot', $1, 'before', (select s.end_lsn::text from source s),
-    'aggregates', coalesce(jsonb_agg(p.entry) filter (where p.list = 'aggregates'), '[]'),
-    'positions', coalesce(jsonb_agg(p.entry) filter (where p.list = 'positions'), '[]'))
-  from parts p group by p.part order by p.part
-  returning id),
-asked as (select coalesce(array_agg(id order by id), '{}') as requests, false as is_applied from inserted)";
-
-/// CTEs for the aggregates and positions that a request names. $1 is the slot, $2 the request's ids, and $3
-/// its `chosen_lsn`.
-const NAMED: &str = "
-with asked as materialized (
-  select c.argument, c.requested_at from postrider.command c where c.id = any($2)),
-keys as materialized (
-  select distinct decode(k, 'hex') as key
-  from asked a, jsonb_array_elements_text(a.argument -> 'aggregates') k),
-places as materialized (
-  select distinct (split_part(p, '/', 1) || '/' || split_part(p, '/', 2))::pg_lsn as commit_lsn,
-    split_part(p, '/', 3)::bigint as index
-  from asked a, jsonb_array_elements_text(a.argument -> 'positions') p)";
-
-/// The named rows that are undelivered. Lateral subqueries force index lookups even if the table has no
-/// statistics yet.
-static OPEN: Sql = sql! {"
-  select q.* from keys k cross join lateral (
-    select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-    where q.slot = $1 and q.aggregate_key = k.key and q.state in {UNDELIVERED}
-      and q.scope = 'key' and q.commit_lsn <= $3
-    offset 0) q
-  union all
-  select q.* from places p cross join lateral (
-    select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-    where q.slot = $1 and q.commit_lsn = p.commit_lsn and q.index = p.index
-      and q.state in ({Parked}, {Released}, {Scheduled})
-    offset 0) q"};
-
-/// The named rows that were delivered or discarded after the request was made, by any request.
-static FINISHED: Sql = sql! {"
-  select q.commit_lsn, q.index, q.state, q.reason, q.command_id from postrider.quarantine q
-  where q.slot = $1 and q.state in {FINAL}
-    and q.changed_at >= (select min(a.requested_at) from asked a)
-    and (q.command_id = any($2)
-      or ((q.commit_lsn, q.index) in (select p.commit_lsn, p.index from places p)) is true
-      or q.scope = 'key' and q.commit_lsn <= $3 and (q.aggregate_key in (select k.key from keys k)) is true)"};
-
-/// The states that an action applies to.
-pub(crate) fn affected_states(verb: OperatorAction) -> States {
-    match verb {
-        OperatorAction::Retry => States(&[Parked]),
-        OperatorAction::Discard => UNDELIVERED,
-        OperatorAction::Park => States(&[Released]),
-    }
+/// The rows that a decision names.
+#[derive(Default)]
+struct Selection {
+    aggregates: Vec<Vec<u8>>,
+    commit_lsns: Vec<PgLsn>,
+    indexes: Vec<i64>,
+    /// See [`SubmittedRequest`].
+    events: u64,
+    followers: u64,
 }
 
-/// Checks that a relay would receive requests: the slot is usable, and the publication includes
-/// `postrider.command`. With polling, that table needs its trigger.
-pub async fn check_relay_reads_requests(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let (slot, publication) = (target.slot(), target.publication());
-    if preflight::source_for(admin, Operation::Operate, slot).await? == Source::Polling
-        && let Some(poller) = preflight::inspect(admin, target).await?.poller()
-    {
-        return Ok(poller.check_captures_requests()?);
+impl Selection {
+    async fn of_quarantined(
+        admin: &Admin,
+        slot: &str,
+        verb: OperatorAction,
+        filter: &Filter,
+    ) -> Result<Self, Error> {
+        fn unless_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+            Some(list).filter(|list| !list.is_empty())
+        }
+        // A discard applies only to the matching rows, never to the rest of their aggregates.
+        let is_whole = verb != OperatorAction::Discard || filter.is_by_aggregate();
+        let (commit_lsns, indexes) = position::of_all(&filter.positions);
+        let parameters: [Parameter<'_>; 9] = [
+            (&slot, Type::TEXT),
+            (&verb.as_str(), Type::TEXT),
+            (&unless_empty(id_spellings(&filter.ids)), Type::TEXT_ARRAY),
+            (&unless_empty(aggregate_hashes(&filter.aggregates)), Type::BYTEA_ARRAY),
+            (&unless_empty(filter.reasons.iter().copied().map(Failure::as_str).collect()), Type::TEXT_ARRAY),
+            (&unless_empty(commit_lsns), Type::PG_LSN_ARRAY),
+            (&indexes, Type::INT8_ARRAY),
+            (&filter.older_than.map(|age| age.as_secs_f64()), Type::FLOAT8),
+            (&is_whole, Type::BOOL),
+        ];
+        let row =
+            &query(admin, "select the events", include_str!("requests/select.sql"), &parameters).await?[0];
+        Ok(Self {
+            aggregates: row.get("aggregates"),
+            commit_lsns: row.get("commit_lsns"),
+            indexes: row.get("indexes"),
+            events: row.get::<_, i64>("events").cast_unsigned(),
+            followers: row.get::<_, i64>("followers").cast_unsigned(),
+        })
     }
-    let statement = "
-        select case when s.slot_name is null then 'missing' when s.wal_status = 'lost' then 'lost' end,
-          exists (select from pg_publication_tables t
-                  where t.pubname = $2 and t.schemaname = 'postrider' and t.tablename = 'command')
-        from (values ($1)) asked (slot) left join pg_replication_slots s on s.slot_name = asked.slot";
-    let names = [slot, publication];
-    let rows = admin.query("check the slot and publication", Operation::Operate, statement, &names).await?;
-    let row = rows.first().ok_or_else(|| Error::Outage("check the slot: no result".to_owned()))?;
-    let why = "the relay would not receive requests, so none was submitted";
-    if let Some(state) = row.get::<_, Option<&str>>(0) {
-        let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
-        let what = format!("the slot {slot} is {state}");
-        return Err(FatalProblem::new(reason, what, why).fix("postrider recover").into());
+
+    async fn add_scheduled(&mut self, admin: &Admin, slot: &str, filter: &Filter) -> Result<(), Error> {
+        let (commit_lsns, indexes) =
+            position::of_all(&scheduled_positions(admin, slot, filter, u64::MAX).await?);
+        self.events += indexes.len() as u64;
+        self.commit_lsns.extend(commit_lsns);
+        self.indexes.extend(indexes);
+        Ok(())
     }
-    if !row.get::<_, bool>(1) {
-        let name = quoted(publication);
-        let what = format!("the publication {name} does not cover the table postrider.command");
-        let fix = format!("alter publication {name} add table postrider.command");
-        return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix(fix).into());
+
+    async fn decide(
+        self,
+        admin: &Admin,
+        slot: &str,
+        verb: OperatorAction,
+    ) -> Result<SubmittedRequest, Error> {
+        let source = preflight::source_for(admin, Operation::Operate, slot).await?;
+        let chosen_lsn = PgLsn::from(preflight::end_of(admin, source, slot).await?.0);
+        let parameters: [Parameter<'_>; 6] = [
+            (&slot, Type::TEXT),
+            (&verb.as_str(), Type::TEXT),
+            (&self.aggregates, Type::BYTEA_ARRAY),
+            (&self.commit_lsns, Type::PG_LSN_ARRAY),
+            (&self.indexes, Type::INT8_ARRAY),
+            (&chosen_lsn, Type::PG_LSN),
+        ];
+        let statement = if compat::may_call(admin, "decide").await? { DECIDE } else { compat::SUBMIT };
+        let row = &query(admin, "submit the request", statement, &parameters).await?[0];
+        let effect = if row.get("is_applied") {
+            Effect::Applied(Withdrawal { at: row.get("at") })
+        } else {
+            Effect::Unapplied(Unapplied::new(admin, source, slot).await?)
+        };
+        Ok(SubmittedRequest {
+            commands: row.get("requests"),
+            events: self.events,
+            followers: self.followers,
+            aggregates: self.aggregates.len() as u64,
+            verb,
+            slot: slot.to_owned(),
+            chosen_lsn,
+            effect,
+        })
     }
-    Ok(())
 }
 
 /// Applies an action to the matching rows, or asks a relay before release 0.4 to do so. A retry also sends the
@@ -207,119 +205,49 @@ pub async fn submit(
     verb: OperatorAction,
     filter: &Filter,
 ) -> Result<SubmittedRequest, Error> {
+    let mut selection = Selection::of_quarantined(admin, slot, verb, filter).await?;
     let names_events = !filter.ids.is_empty() || !filter.positions.is_empty();
-    let mut rows = format!("q.state in {}", affected_states(verb));
     if verb == OperatorAction::Retry
         && names_events
         && SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING
     {
-        rows = format!("{rows} or {}", pending());
+        selection.add_scheduled(admin, slot, filter).await?;
     }
-    submit_rows(admin, slot, verb, filter, &rows).await
+    selection.decide(admin, slot, verb).await
 }
 
-/// Submits a request for the matching rows that also meet the SQL condition `rows`.
-pub(super) async fn submit_rows(
-    admin: &Admin,
-    slot: &str,
-    verb: OperatorAction,
-    filter: &Filter,
-    rows: &str,
-) -> Result<SubmittedRequest, Error> {
-    let source = preflight::source_for(admin, Operation::Operate, slot).await?;
-    let mut condition = Condition::of(slot, filter);
-    let states = affected_states(verb);
-    condition.require(rows);
-    let whole = match verb {
-        OperatorAction::Retry | OperatorAction::Park => true,
-        // Discard only the matching rows, never the rest of their aggregates.
-        OperatorAction::Discard => filter.is_by_aggregate(),
-    };
-    let action = condition.add(verb.as_str(), Type::TEXT);
-    let whole = condition.add(whole, Type::BOOL);
-    let asked = if decision::may_decide(admin).await? { DECIDE } else { SUBMIT };
-    let statement = format!(
-        "
-with source as materialized (select {} as end_lsn, {action} as action),
-chosen as materialized (
-  select q.commit_lsn, q.index, {whole} and q.scope = 'key' and q.aggregate_key is not null as whole,
-q.aggregate_key as key
-  from postrider.quarantine q where {}),
-keys as materialized (select distinct c.key from chosen c where c.whole),{asked}
-select a.requests, a.is_applied, now() as at,
-  (select count(*) from chosen) as events, (select count(*) from keys) as aggregates,
-  (select coalesce(sum(q.parked), 0)::bigint from keys k cross join lateral (
- select count(*) as parked from postrider.quarantine q
- where q.slot = $1 and q.aggregate_key = k.key and q.state in {states} and q.scope = 'key') q)
-- (select count(*) from chosen c where c.whole) as followers,
-  (select s.end_lsn from source s)
-from asked a",
-        source.end_sql(slot),
-        condition.text()
-    );
-    let rows = query_quarantine(admin, "submit the request", &statement, &condition).await?;
-    let row = rows.first().ok_or_else(|| Error::Outage("submit the request: no result".to_owned()))?;
-    let number = |column: &str| row.get::<_, i64>(column).cast_unsigned();
-    // This needs a second statement, because the position must be after the commit.
-    let written_lsn = preflight::end_of(admin, source, slot).await?;
-    Ok(SubmittedRequest {
-        commands: row.get("requests"),
-        events: number("events"),
-        aggregates: number("aggregates"),
-        followers: number("followers"),
-        verb,
-        slot: slot.to_owned(),
-        source,
-        chosen_lsn: row.get("end_lsn"),
-        written_lsn,
-        applied: row.get::<_, bool>("is_applied").then(|| Withdrawal { at: row.get("at") }),
-    })
+/// Releases the matching scheduled events, so that the relay sends them at once.
+pub async fn send_scheduled(admin: &Admin, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
+    let mut selection = Selection::default();
+    selection.add_scheduled(admin, slot, filter).await?;
+    selection.decide(admin, slot, OperatorAction::Retry).await
 }
 
 /// Reads the relay's progress, scanning only undelivered rows.
 pub async fn request_progress(admin: &Admin, request: &SubmittedRequest) -> Result<RequestProgress, Error> {
-    let (sent, untouched) = match request.verb {
-        OperatorAction::Retry => (
-            format!("u.state = {Released}"),
-            format!("u.state in ({Parked}, {Scheduled}) and (u.command_id = any($2)) is not true"),
-        ),
-        OperatorAction::Discard => ("false".to_owned(), "true".to_owned()),
-        OperatorAction::Park => ("false".to_owned(), format!("u.state = {Released}")),
+    let passed = match request.effect {
+        Effect::Applied(withdrawal) => withdrawal.senders(admin).await?.is_empty(),
+        Effect::Unapplied(unapplied) => unapplied.is_executed(admin, &request.slot).await?,
     };
-    let statement = format!(
-        "{NAMED},
-         undelivered as ({OPEN})
-         select count(*) filter (where {sent}), count(*) filter (where {untouched}),
-           {}::text
-         from undelivered u",
-        request.source.confirmed_sql(&request.slot)
-    );
-    let rows = query_request(admin, "follow the request", request, &statement).await?;
-    let row = rows.first().ok_or_else(|| Error::Outage("follow the request: no answer".to_owned()))?;
-    let confirmed: Option<&str> = row.get(2);
-    let confirmed: Option<Lsn> = confirmed.and_then(|lsn| lsn.parse().ok());
-    let number = |column| row.get::<_, i64>(column).cast_unsigned();
-    let passed = confirmed.is_some_and(|lsn| lsn >= request.written_lsn);
-    let Some(withdrawal) = request.applied else {
-        return Ok(RequestProgress { released: number(0), untouched: number(1), passed });
-    };
-    let passed = passed || !withdrawal.is_unsettled(admin).await?;
-    Ok(RequestProgress { released: number(0), untouched: if passed { 0 } else { request.events }, passed })
+    let mut progress = RequestProgress { released: 0, untouched: 0, passed };
+    for (group, _) in results(admin, request, false, 0).await? {
+        let is_released = group.state == Released.as_str();
+        match request.verb {
+            OperatorAction::Retry if is_released => progress.released += group.events,
+            OperatorAction::Retry if group.ours => {}
+            OperatorAction::Park if !is_released => {}
+            _ => progress.untouched += group.events,
+        }
+    }
+    if request.is_applied() {
+        progress.untouched = if passed { 0 } else { request.events };
+    }
+    Ok(progress)
 }
 
 /// Counts the request's events by result.
 pub async fn result_counts(admin: &Admin, request: &SubmittedRequest) -> Result<Vec<ResultCount>, Error> {
-    let statement = format!(
-        "{NAMED}
-         select json_build_object('state', e.state, 'ours', e.ours, 'reason', e.reason,
-           'events', count(*))::text
-         from (select q.state, (q.command_id = any($2)) is true as ours,
-                 case when q.state = {Parked} then q.reason end as reason
-               from ({OPEN} union all {FINISHED}) q) e
-         group by e.state, e.ours, e.reason order by e.state, e.ours, e.reason"
-    );
-    let rows = query_request(admin, "count the request's results", request, &statement).await?;
-    rows.iter().map(|row| document(row, 0)).collect()
+    Ok(results(admin, request, true, 0).await?.into_iter().map(|(group, _)| group).collect())
 }
 
 /// Returns the results of up to `rows` events, starting with those that did not reach the requested
@@ -334,31 +262,127 @@ pub async fn event_results(
         OperatorAction::Discard => Discarded,
         OperatorAction::Park => Parked,
     };
-    let statement = format!(
-        "{NAMED},
-         first as materialized (
-           select q.* from ({OPEN} union all {FINISHED}) q
-           order by q.state = {wanted}, q.commit_lsn, q.index limit {rows})
-         select {}, (s.command_id = any($2)) is true
-         from first s join postrider.quarantine q
-           on q.slot = $1 and (q.commit_lsn, q.index) = (s.commit_lsn, s.index)
-         order by s.state = {wanted}, s.commit_lsn, s.index",
-        event_json(Some(256))
-    );
-    let rows = query_request(admin, "read the request's results", request, &statement).await?;
-    rows.iter().map(|row| Ok(EventResult { event: document(row, 0)?, ours: row.get(1) })).collect()
+    let mut first = Vec::new();
+    for (group, positions) in results(admin, request, true, rows).await? {
+        first.extend(positions.into_iter().map(|at| (group.state == wanted.as_str(), at, group.ours)));
+    }
+    first.sort_unstable();
+    first.truncate(rows as usize);
+    let positions: Vec<_> = first.iter().map(|(_, at, _)| *at).collect();
+    let events = events_at(admin, &request.slot, &positions, 256).await?;
+    let mut events: BTreeMap<_, _> = events.into_iter().map(|event| (event.position, event)).collect();
+    Ok(first
+        .into_iter()
+        .filter_map(|(_, at, ours)| Some(EventResult { event: events.remove(&at)?, ours }))
+        .collect())
 }
 
-async fn query_request(
+/// Groups the request's rows by result. Each group comes with the positions of its first `listed` rows.
+async fn results(
     admin: &Admin,
-    what: &str,
     request: &SubmittedRequest,
-    statement: &str,
-) -> Result<Vec<tokio_postgres::Row>, Error> {
-    let parameters: [Parameter<'_>; 3] = [
+    with_finished: bool,
+    listed: u32,
+) -> Result<Vec<(ResultCount, Vec<Position>)>, Error> {
+    let parameters: [Parameter<'_>; 5] = [
         (&request.slot, Type::TEXT),
         (&request.commands, Type::INT8_ARRAY),
         (&request.chosen_lsn, Type::PG_LSN),
+        (&with_finished, Type::BOOL),
+        (&i32::try_from(listed).unwrap_or(i32::MAX), Type::INT4),
     ];
-    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
+    let group = |row: &Row| {
+        let events = row.get::<_, i64>("events").cast_unsigned();
+        let group =
+            ResultCount { state: row.get("state"), ours: row.get("ours"), reason: row.get("reason"), events };
+        let commit_lsns = row.get::<_, Option<Vec<PgLsn>>>("commit_lsns").unwrap_or_default();
+        let indexes = row.get::<_, Option<Vec<i64>>>("indexes").unwrap_or_default();
+        let position = |(lsn, index): (PgLsn, i64)| {
+            Some(Position { commit_lsn: Lsn(lsn.into()), index: index.try_into().ok()? })
+        };
+        (group, commit_lsns.into_iter().zip(indexes).filter_map(position).collect())
+    };
+    let rows = query(admin, "follow the request", include_str!("requests/results.sql"), &parameters).await?;
+    Ok(rows.iter().map(group).collect())
+}
+
+/// A committed decision to stop events. One that a relay has already loaded may still be delivered.
+#[derive(Clone, Copy, Debug)]
+pub struct Withdrawal {
+    /// The start of the decision's transaction, which identifies its requests.
+    pub(super) at: SystemTime,
+}
+
+impl Withdrawal {
+    /// Waits until no relay can be sending one of the events. Returns the relays that still can after `limit`.
+    pub async fn wait(
+        self,
+        admin: &Admin,
+        target: &RelayTarget,
+        limit: Duration,
+    ) -> Result<Vec<String>, Error> {
+        if SchemaLevel::read(admin).await? < SchemaLevel::DECISIONS {
+            let addressed = compat::addressed_relays(admin, target, self.at).await?;
+            return compat::wait_for_backlogs(admin, addressed, limit).await;
+        }
+        let deadline = Instant::now() + limit;
+        // A relay before release 0.4 shows the result only by passing the requests.
+        let backlogs = Backlogs::read(admin, self.senders(admin).await?).await?;
+        loop {
+            let (mut behind, senders) = (backlogs.behind(admin).await?, self.senders(admin).await?);
+            behind.retain(|slot| senders.contains(slot));
+            if behind.is_empty() || Instant::now() >= deadline {
+                return Ok(behind);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The relays that have yet to report the result.
+    async fn senders(self, admin: &Admin) -> Result<Vec<String>, Error> {
+        let statement = include_str!("requests/senders.sql");
+        let rows = query(admin, "follow the decision", statement, &[(&self.at, Type::TIMESTAMPTZ)]).await?;
+        Ok(rows.iter().map(|row| row.get("slot")).collect())
+    }
+}
+
+async fn query(
+    admin: &Admin,
+    what: &str,
+    statement: &str,
+    parameters: &[Parameter<'_>],
+) -> Result<Vec<Row>, Error> {
+    admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, statement, parameters).await
+}
+
+/// Checks that a relay would receive requests: the slot is usable, and the publication includes
+/// `postrider.command`. With polling, that table needs its trigger.
+pub async fn check_relay_reads_requests(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let (slot, publication) = (target.slot(), target.publication());
+    if preflight::source_for(admin, Operation::Operate, slot).await? == Source::Polling
+        && let Some(poller) = preflight::inspect(admin, target).await?.poller()
+    {
+        return Ok(poller.check_captures_requests()?);
+    }
+    let statement = "
+        select case when s.slot_name is null then 'missing' when s.wal_status = 'lost' then 'lost' end as problem,
+          exists (select from pg_publication_tables t
+                  where t.pubname = $2 and t.schemaname = 'postrider' and t.tablename = 'command') as is_published
+        from (values ($1)) asked (slot) left join pg_replication_slots s on s.slot_name = asked.slot";
+    let names = [slot, publication];
+    let rows = admin.query("check the slot and publication", Operation::Operate, statement, &names).await?;
+    let row = rows.first().ok_or_else(|| Error::Outage("check the slot: no result".to_owned()))?;
+    let why = "the relay would not receive requests, so none was submitted";
+    if let Some(state) = row.get::<_, Option<&str>>("problem") {
+        let reason = if state == "lost" { Reason::SlotLost } else { Reason::NoSlot };
+        let what = format!("the slot {slot} is {state}");
+        return Err(FatalProblem::new(reason, what, why).fix("postrider recover").into());
+    }
+    if !row.get::<_, bool>("is_published") {
+        let name = quoted(publication);
+        let what = format!("the publication {name} does not cover the table postrider.command");
+        let fix = format!("alter publication {name} add table postrider.command");
+        return Err(FatalProblem::new(Reason::PublicationWithoutTable, what, why).fix(fix).into());
+    }
+    Ok(())
 }

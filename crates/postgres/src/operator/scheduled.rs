@@ -1,45 +1,19 @@
 //! Queries behind `postrider scheduled`. Scheduled events are rows of `postrider.quarantine`.
 
-use postrider_relay::{OperatorAction, Position};
+use postrider_relay::Position;
 use tokio_postgres::types::Type;
 
-use super::filter::{Condition, Filter, pending};
-use super::quarantine_view::{ParkedEvent, document, event_json, unreadable};
-use super::requests::SubmittedRequest;
-use super::requests::decision::Withdrawal;
+use super::compat::CANCEL_BY_ID;
+use super::filter::{Condition, Filter};
+use super::quarantine_view::{ParkedEvent, document, event_json, query_quarantine, unreadable};
+use super::requests::Withdrawal;
 use crate::connect::admin::Admin;
 use crate::error::Error;
-use crate::operator::quarantine_view::query_quarantine;
-use crate::operator::requests::submit_rows;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::sql::position::position;
 use crate::sql::state::RowState::{Cancelled, Scheduled};
 
 const WHAT: &str = "list the scheduled events";
-
-fn pending_rows(slot: &str, filter: &Filter) -> Condition {
-    let mut condition = Condition::of(slot, filter);
-    condition.require(&pending());
-    condition
-}
-
-/// Returns the positions of the `rows` matching events that are due first.
-pub async fn scheduled_positions(
-    admin: &Admin,
-    slot: &str,
-    filter: &Filter,
-    rows: u64,
-) -> Result<Vec<Position>, Error> {
-    let condition = pending_rows(slot, filter);
-    let statement = format!(
-        "select q.commit_lsn, q.index from postrider.quarantine q
-         where {} order by q.due_at, q.commit_lsn, q.index limit {}",
-        condition.text(),
-        i64::try_from(rows).unwrap_or(i64::MAX)
-    );
-    let found = query_quarantine(admin, WHAT, &statement, &condition).await?;
-    found.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
-}
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
 pub async fn scheduled_events(
@@ -57,11 +31,6 @@ pub async fn scheduled_events(
     );
     let found = query_quarantine(admin, WHAT, &statement, &condition).await?;
     found.iter().map(|row| Ok((document(row, 0)?, row.get(1)))).collect()
-}
-
-/// Releases the matching events, so that the relay sends them at once.
-pub async fn send_scheduled(admin: &Admin, slot: &str, filter: &Filter) -> Result<SubmittedRequest, Error> {
-    submit_rows(admin, slot, OperatorAction::Retry, filter, &pending()).await
 }
 
 /// Returns the positions of some pending events: those that are due first, and those that were stored first.
@@ -87,7 +56,7 @@ pub struct Cancellation {
 impl Cancellation {
     /// Cancels exactly the matching events of this relay, or only counts them.
     pub async fn run(admin: &Admin, slot: &str, filter: &Filter, dry_run: bool) -> Result<Self, Error> {
-        let condition = pending_rows(slot, filter);
+        let condition = Condition::of_pending(slot, filter);
         let has_function = SchemaLevel::read(admin).await? >= SchemaLevel::TIMERS;
         let (change, cancelled) = match (dry_run, has_function) {
             (true, _) => ("", "0::bigint"),
@@ -96,17 +65,18 @@ impl Cancellation {
         };
         let statement = format!(
             "with chosen as materialized (select commit_lsn, index, outbox_id from postrider.quarantine q where {}){change}
-             select count(*), {cancelled}, now() from chosen",
+             select count(*) as events, {cancelled} as cancelled, now() as at from chosen",
             condition.text()
         );
         let rows = query_quarantine(admin, "cancel the events", &statement, &condition).await?;
-        let [events, cancelled] = [0, 1].map(|column| rows[0].get::<_, i64>(column).cast_unsigned());
+        let [events, cancelled] =
+            ["events", "cancelled"].map(|column| rows[0].get::<_, i64>(column).cast_unsigned());
         if !dry_run && !has_function && cancelled < events {
             SchemaLevel::TIMERS.require(admin).await?;
         }
         // This needs a second statement, because the time must be after the commit.
         let mut condition = Condition::of_slot(slot);
-        let withdrawal = Withdrawal { at: rows[0].get(2) };
+        let withdrawal = Withdrawal { at: rows[0].get("at") };
         let changed_at = condition.add(withdrawal.at, Type::TIMESTAMPTZ);
         let statement = format!(
             "select q.commit_lsn, q.index from postrider.quarantine q
@@ -119,11 +89,3 @@ impl Cancellation {
         Ok(Self { events, cancelled, due, withdrawal })
     }
 }
-
-/// The schema of release 0.2 can only cancel an id, for all relays and replays. This does so if that affects nothing else.
-const CANCEL_BY_ID: &str = ",
-cancelled as (
-  insert into postrider.cancellation (outbox_id) select outbox_id from chosen
-  where (select count(*) from postrider.relay) = 1 and (select count(*) from chosen) = (
-    select count(*) from postrider.quarantine where state = 'scheduled' and outbox_id in (select outbox_id from chosen))
-  returning 1)";

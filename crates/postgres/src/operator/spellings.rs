@@ -1,6 +1,7 @@
 //! The different ways in which an id or an aggregate that an operator names can be stored.
 
 use postrider_relay::AggregateKey;
+use postrider_relay::quarantine::AggregateHash;
 
 /// The form in which PostgreSQL prints the UUID, if `text` is one.
 pub(super) fn canonical_uuid(text: &str) -> Option<String> {
@@ -12,6 +13,11 @@ pub(super) fn canonical_uuid(text: &str) -> Option<String> {
 /// The ids as they were given, and those that are UUIDs also as PostgreSQL prints them.
 pub(super) fn id_spellings(ids: &[String]) -> Vec<String> {
     ids.iter().cloned().chain(ids.iter().filter_map(|id| canonical_uuid(id))).collect()
+}
+
+/// The values of the column `aggregate_key` for [`aggregate_spellings`].
+pub(super) fn aggregate_hashes(keys: &[AggregateKey]) -> Vec<Vec<u8>> {
+    aggregate_spellings(keys).map(|key| AggregateHash::of(&key).0.to_vec()).collect()
 }
 
 /// Each name under which the events of these aggregates can be stored.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::lost_discards;
+use super::compat::execute_lost_discards;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
@@ -51,7 +51,7 @@ pub async fn repair_earlier_restore(admin: &Admin, slot: &str) -> Result<(), Err
 /// executed first. No relay may be streaming from the slot.
 pub(crate) async fn renumber_restored_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
     if admin.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
-        lost_discards::execute(admin, slot).await?;
+        execute_lost_discards(admin, slot).await?;
         if admin
             .exists(WHAT, Operation::Relay, &format!("select {FOREIGN_REQUESTS} limit 1"), &[slot])
             .await?

@@ -48,9 +48,7 @@ fn task_for(job: Job) -> Task {
     match job {
         Job::Open { positions } => Task::Open { positions },
         Job::Positions { after, positions } => Task::Positions { after, positions },
-        Job::Store(rows) => Task::Store(
-            rows.into_iter().map(|row| RowToStore { row, cause: None, due_us: None, replay: None }).collect(),
-        ),
+        Job::Store(rows) => Task::Store(rows.into_iter().map(RowToStore::from).collect()),
         Job::Release(request) if request.is_automatic() => Task::AutoRetry,
         Job::Release(request) => streamed(OperatorAction::Retry, request),
         Job::Discard(request) => streamed(OperatorAction::Discard, request),

@@ -1,43 +1,82 @@
 //! The relay's part in an operator's decision, whose rows `postrider.decide` in `sql/schema.sql` has already changed.
+//!
+//! An aggregate's *head* is its first undelivered row. Its other rows, and those that are stored later, share that row's state.
 
+use std::collections::HashMap;
 use std::ops::Range;
 
-use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::quarantine::task::{Refresh, RequestRow, RowCounts, RowToStore, TaskOutput};
+use postrider_relay::quarantine::task::{
+    Erasures, Refresh, RowCause, RowCounts, RowToStore, Task, TaskOutput,
+};
+use postrider_relay::quarantine::{AggregateHash, Scope};
 use postrider_relay::{Lsn, Position};
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
-use super::{Parameter, Transaction, key, store, waiting};
+use super::waiting::INDEX_SCANS_ONLY;
+use super::{Parameter, Transaction, key, row_position, store};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::position::{self, position};
+use crate::sql::position::{self, RowError};
+use crate::sql::state::RowState;
+
+/// An aggregate and its first undelivered row.
+pub(super) struct Head {
+    pub(super) key: AggregateHash,
+    row: Option<(Position, RowState)>,
+}
+
+impl Head {
+    /// Returns `None` if the aggregate has no undelivered row.
+    fn is_released(&self) -> Option<bool> {
+        self.row.map(|(_, state)| state == RowState::Released)
+    }
+
+    fn decode(row: &Row) -> Result<Self, RowError> {
+        let key = key(row)?;
+        let Some(state) = row.try_get::<_, Option<&str>>("state")?.and_then(RowState::parse) else {
+            return Ok(Self { key, row: None });
+        };
+        Ok(Self { key, row: Some((row_position(row)?, state)) })
+    }
+}
 
 impl Transaction<'_> {
     /// Lets commands change the rows while this session is active. Any task does this once the schema allows it, because
     /// `init` can run at any time.
-    pub(super) async fn record_session(&self) -> Result<(), Error> {
+    pub(super) async fn record_session(&self, task: &Task) -> Result<(), Error> {
         if self.owner.must_record_session() && self.schema >= SchemaLevel::DECISIONS {
-            self.execute(include_str!("decisions/record_session.sql"), &[]).await?;
+            let is_starting = matches!(task, Task::Open { .. });
+            self.execute(include_str!("decisions/record_session.sql"), &[(&is_starting, Type::BOOL)]).await?;
         }
         Ok(())
     }
 
-    /// Runs [`postrider_relay::quarantine::task::Task::Refresh`].
+    /// Runs [`Task::Refresh`].
     pub(super) async fn refresh(&self, refresh: &Refresh) -> Result<TaskOutput, Error> {
+        let request = &refresh.decision.command.request;
         if self.schema >= SchemaLevel::DECISIONS {
-            let seen: [Parameter<'_>; 2] =
-                [(&refresh.seen, Type::INT8), (&refresh.unsettled, Type::INT8_ARRAY)];
+            let seen: [Parameter<'_>; 4] = [
+                (&refresh.seen, Type::INT8),
+                (&refresh.unsettled, Type::INT8_ARRAY),
+                (&request.id, Type::INT8),
+                (&i64::try_from(refresh.delivered).unwrap_or(i64::MAX), Type::INT8),
+            ];
             self.execute(include_str!("decisions/record_seen.sql"), &seen).await?;
         }
-        let request = &refresh.decision.command.request;
         let heads = self.heads(&request.aggregates, &request.positions).await?;
         Ok(TaskOutput::Refreshed(heads.iter().map(|head| (head.key, head.is_released())).collect()))
     }
 
-    /// The next decisions after this id. The caller has checked that the relay may read requests.
-    pub(super) async fn decisions_after(&self, id: i64) -> Result<Vec<RequestRow>, Error> {
-        self.query(include_str!("decisions/unread.sql"), &[(&id, Type::INT8)], waiting::request_row).await
+    /// The erasures whose requests have a higher id than this.
+    pub(super) async fn erasures_after(&self, id: i64) -> Result<Erasures, Error> {
+        if self.last_decision <= id || !self.may_have_decisions().await? {
+            return Ok(Erasures::default());
+        }
+        let decode = |row: &Row| Ok(row.try_get("erasure")?);
+        Ok(Erasures::parse(
+            &self.query(include_str!("decisions/erasures.sql"), &[(&id, Type::INT8)], decode).await?,
+        ))
     }
 
     /// Whether a decision other than `id` is now the last one.
@@ -53,7 +92,7 @@ impl Transaction<'_> {
         }
         let decode = |row: &Row| {
             let end = Position { commit_lsn: Lsn(row.try_get::<_, PgLsn>("source_end")?.into()), index: 0 };
-            Ok((key(row, 0)?, position(row, 1)?..end))
+            Ok((key(row)?, row_position(row)?..end))
         };
         let confirmed = PgLsn::from(self.confirmed.0);
         self.query(include_str!("decisions/discarded_aggregates.sql"), &[(&confirmed, Type::PG_LSN)], decode)
@@ -61,7 +100,7 @@ impl Transaction<'_> {
     }
 
     /// Discards those of the newly stored rows that precede a discard of their whole aggregate.
-    pub(super) async fn discard_followers(&self, rows: &[(AggregateHash, &RowToStore)]) -> Result<(), Error> {
+    async fn discard_followers(&self, rows: &[(AggregateHash, &RowToStore)]) -> Result<(), Error> {
         if !self.may_have_decisions().await? {
             return Ok(());
         }
@@ -82,5 +121,79 @@ impl Transaction<'_> {
 
     async fn may_have_decisions(&self) -> Result<bool, Error> {
         Ok(self.owner.follows_decisions && self.last_decision > 0 && self.may_read_requests().await?)
+    }
+
+    /// Returns the heads of these aggregates and of the aggregates of these rows.
+    pub(super) async fn heads(
+        &self,
+        aggregates: &[AggregateHash],
+        rows: &[Position],
+    ) -> Result<Vec<Head>, Error> {
+        let keys: Vec<_> = aggregates.iter().map(|key| key.0.as_slice()).collect();
+        let (lsns, indexes) = position::of_all(rows);
+        let parameters: [Parameter<'_>; 3] =
+            [(&keys, Type::BYTEA_ARRAY), (&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
+        self.query(include_str!("decisions/heads.sql"), &parameters, Head::decode).await
+    }
+
+    /// Returns those of the aggregates that [`Self::heads`] would list that have no undelivered row.
+    pub(super) async fn unblocked_aggregates(
+        &self,
+        aggregates: &[AggregateHash],
+        rows: &[Position],
+    ) -> Result<Vec<AggregateHash>, Error> {
+        let heads = self.heads(aggregates, rows).await?;
+        Ok(heads.iter().filter(|head| head.row.is_none()).map(|head| head.key).collect())
+    }
+
+    /// Corrects the state of newly stored rows, which the relay has chosen from an index that may not reflect the latest
+    /// decisions. Returns the aggregates whose new rows this has released.
+    ///
+    /// A follower is stored only because an earlier event of its aggregate is undelivered. If that event has been
+    /// discarded or deleted since, the follower is released.
+    pub(super) async fn follow_heads(&self, rows: &[RowToStore]) -> Result<Vec<AggregateHash>, Error> {
+        let ordered = rows.iter().filter(|stored| stored.scope == Scope::Key);
+        let ordered: Vec<_> = ordered
+            .filter_map(|stored| Some((AggregateHash::of(stored.aggregate.as_ref()?), stored)))
+            .collect();
+        if ordered.is_empty() || !self.owner.follows_decisions {
+            return Ok(Vec::new());
+        }
+        // With stale statistics, the planner would read all rows of an aggregate to find the first.
+        self.batch(INDEX_SCANS_ONLY).await?;
+        self.discard_followers(&ordered).await?;
+        let mut new = HashMap::<_, Vec<&RowToStore>>::new();
+        for (key, stored) in ordered {
+            new.entry(key).or_default().push(stored);
+        }
+        let (mut to_park, mut to_release, mut released, mut orphans) =
+            (Vec::new(), Vec::new(), Vec::new(), 0);
+        for Head { key, row } in self.heads(&new.keys().copied().collect::<Vec<_>>(), &[]).await? {
+            let Some((first, state)) = row else { continue };
+            let is_orphan = |stored: &&RowToStore| {
+                stored.position == first && stored.cause == Some(RowCause::Follower) && !stored.released
+            };
+            let has_orphan = new[&key].iter().any(is_orphan);
+            orphans += usize::from(has_orphan);
+            let is_released = has_orphan || state == RowState::Released;
+            if new[&key].iter().any(|stored| stored.released != is_released) {
+                if is_released { &mut to_release } else { &mut to_park }.push(key.0.to_vec());
+                released.extend(is_released.then_some(key));
+            }
+        }
+        for (keys, state) in [(to_park, RowState::Parked), (to_release, RowState::Released)] {
+            if !keys.is_empty() {
+                let parameters: [Parameter<'_>; 2] =
+                    [(&keys, Type::BYTEA_ARRAY), (&state.as_str(), Type::TEXT)];
+                self.execute(include_str!("decisions/follow_heads.sql"), &parameters).await?;
+            }
+        }
+        if orphans > 0 {
+            tracing::warn!(
+                aggregates = orphans,
+                "the quarantined events of blocked aggregates were deleted or discarded; their new events are sent"
+            );
+        }
+        Ok(released)
     }
 }

@@ -4,9 +4,7 @@
 //! state, and the server saves it whenever `restart_lsn` or `catalog_xmin` moves. Rows below `restart_lsn`
 //! and requests older than `catalog_xmin` are therefore safe to delete. A polling relay never goes back
 //! behind its stored position, and has its own copy of each request. A recovery can read an event again for as long as its
-//! outbox row exists, so [`kept_rows`] keeps some rows longer.
-
-mod kept_rows;
+//! outbox row exists, so the record of a discarded or cancelled event is kept that long.
 
 use std::time::Duration;
 
@@ -15,13 +13,14 @@ use postrider_relay::quarantine::task::TaskOutput;
 use tokio_postgres::Row;
 use tokio_postgres::types::{PgLsn, Type};
 
-use super::{Parameter, Transaction};
+use super::{Parameter, Transaction, row_position};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
+use crate::source;
 use crate::sql::position;
 use crate::sql::state::RowState::{Scheduled, Waiting};
-use crate::sql::state::{FINAL, IS_DECISION};
+use crate::sql::state::{FINAL, IS_DECISION, WITHOUT_MESSAGE};
 use crate::sql::text::{Sql, sql};
 
 /// The number of rows scanned, and of requests deleted, per transaction.
@@ -29,17 +28,17 @@ const ROWS: i64 = 500;
 
 /// Earlier releases did not grant DELETE.
 const PRIVILEGES: &str = "
-select has_table_privilege('postrider.quarantine', 'delete') is true,
-  has_table_privilege(to_regclass('postrider.command'), 'delete') is true";
+select has_table_privilege('postrider.quarantine', 'delete') is true as may_delete_rows,
+  has_table_privilege(to_regclass('postrider.command'), 'delete') is true as may_delete_requests";
 
 /// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction. $5 is the
 /// position of a polling relay. The last column says whether the row is finished and older than $6 seconds.
-static SCAN: Sql = sql! {"
-select commit_lsn, index, state in {FINAL} and changed_at < now() - $6 * interval '1 second' as is_expired
+const SCAN: &str = "
+select commit_lsn, index, state in ('delivered', 'discarded', 'cancelled') and changed_at < now() - $6 * interval '1 second' as is_expired
 from postrider.quarantine
 where slot = $1 and (commit_lsn, index) > ($2, $3)
   and commit_lsn < coalesce($5, (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1))
-order by commit_lsn, index limit $4"};
+order by commit_lsn, index limit $4";
 
 /// The finished rows `q` after ($2, $3) up to ($4, $5) that are older than $6 seconds.
 static EXPIRED: Sql = sql! {"
@@ -52,14 +51,19 @@ delete from postrider.quarantine where ctid = any (array(
   select ctid from postrider.quarantine q where {EXPIRED} and (not {IS_DECISION} or ctid = any ($7::tid[]))
   for update skip locked))"};
 
-/// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot. $4 is true for polling.
-/// A replay's start and cancellation are kept while it may still have events to send.
-fn delete_requests(schema: SchemaLevel) -> String {
+/// Deletes up to $3 requests older than $2 seconds that are for this slot or name no slot.
+/// A replay's start and cancellation are kept while it may still have events to send, and so is an erasure.
+fn delete_requests(schema: SchemaLevel, source: Source) -> String {
+    let is_passed = match source {
+        Source::Wal => "age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1)",
+        Source::Polling => "case when c.argument ? 'erasure' then (c.argument #> '{erasure,until_us}' >= (
+            select to_jsonb(extract(epoch from min(at)) * 1000000) from postrider.captured where slot = $1)) is not true else true end",
+    };
     format!(
         "delete from postrider.command where ctid = any (array(
            select c.ctid from postrider.command c
            where c.requested_at < now() - $2 * interval '1 second' and coalesce(c.argument ->> 'slot', $1) = $1
-             and ($4 or age(c.xmin) > (select age(s.catalog_xmin) from pg_replication_slots s where s.slot_name = $1))
+             and {is_passed}
              and case when c.verb in ('start_replay', 'cancel_replay') then (c.id >= ({})) is not true else true end
            order by c.id limit $3))",
         schema.or_null(SchemaLevel::SCHEDULING, &OLDEST_REPLAY)
@@ -70,19 +74,24 @@ static OLDEST_REPLAY: Sql = sql!(
     "select min(replay_id) from postrider.quarantine where slot = $1 and (state = {Scheduled} or state = {Waiting})"
 );
 
+/// Other tasks wait meanwhile, so a locked outbox or an id without an index must not take long.
+const LOOK_UP: &str =
+    "savepoint outbox; set local statement_timeout = '1s'; set local lock_timeout = '100ms'";
+
 impl Transaction<'_> {
     /// Deletes one batch of rows and requests older than `keep`. Skips a table without the DELETE privilege.
     pub(super) async fn prune(&self, after: Option<Position>, keep: Duration) -> Result<TaskOutput, Error> {
-        let mut privileges =
-            self.query(PRIVILEGES, &[], |row| Ok((row.try_get(0)?, row.try_get(1)?))).await?;
+        let mut privileges = self
+            .query(PRIVILEGES, &[], |row| {
+                Ok((row.try_get("may_delete_rows")?, row.try_get("may_delete_requests")?))
+            })
+            .await?;
         let (may_delete_rows, may_delete_requests): (bool, bool) = privileges.pop().unwrap_or_default();
         let keep_s = keep.as_secs_f64();
         let mut requests = 0;
         if may_delete_requests {
-            let polls = self.source == Source::Polling;
-            let parameters: [Parameter<'_>; 3] =
-                [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8), (&polls, Type::BOOL)];
-            requests = self.execute(&delete_requests(self.schema), &parameters).await?;
+            let parameters: [Parameter<'_>; 2] = [(&keep_s, Type::FLOAT8), (&ROWS, Type::INT8)];
+            requests = self.execute(&delete_requests(self.schema, self.source), &parameters).await?;
         }
         let (rows, next) = if may_delete_rows { self.prune_rows(after, keep_s).await? } else { (0, None) };
         Ok(TaskOutput::Pruned { rows, requests, next })
@@ -100,8 +109,8 @@ impl Transaction<'_> {
         let polled = (self.source == Source::Polling).then(|| PgLsn::from(self.confirmed.0));
         let parameters =
             [&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN), (&keep_s, Type::FLOAT8)]].concat();
-        let decode = |row: &Row| Ok((position::position(row, 0)?, row.try_get::<_, bool>("is_expired")?));
-        let scanned = self.query(&SCAN, &parameters, decode).await?;
+        let decode = |row: &Row| Ok((row_position(row)?, row.try_get::<_, bool>("is_expired")?));
+        let scanned = self.query(SCAN, &parameters, decode).await?;
         let Some(&(last, _)) = scanned.last() else { return Ok((0, None)) };
         let next = (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last);
         if !scanned.iter().any(|(_, is_expired)| *is_expired) {
@@ -114,5 +123,75 @@ impl Transaction<'_> {
         let obsolete = self.obsolete_decisions(&EXPIRED, &expired).await?;
         let rows = self.execute(&DELETE, &[&expired[..], &[(&obsolete, Type::TEXT_ARRAY)]].concat()).await?;
         Ok((rows, next))
+    }
+
+    /// Examines the decisions among the rows that meet the condition `expired`. Returns the physical locations of those whose
+    /// outbox row is gone, and removes the messages of the others. All of them are kept if the outbox cannot be read.
+    ///
+    /// Most rows are kept as they are, so they are not locked, which would write to their pages every hour. The statements that
+    /// use a location check its row again.
+    async fn obsolete_decisions(
+        &self,
+        expired: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<String>, Error> {
+        let decisions = format!(
+            "select ctid::text as place, coalesce({}, message_id) as id, timestamp_s from postrider.quarantine q
+             where {expired} and {IS_DECISION}",
+            self.schema.or_null(SchemaLevel::OUTBOX_IDS, "outbox_id")
+        );
+        let all: Vec<String> = self.query(&decisions, parameters, |row| Ok(row.try_get("place")?)).await?;
+        if all.is_empty() {
+            return Ok(all);
+        }
+        self.batch(LOOK_UP).await?;
+        let needed = self.with_outbox_rows(&decisions, parameters).await;
+        self.batch("rollback to savepoint outbox").await?;
+        let (kept, obsolete): (Vec<String>, Vec<String>) = match needed {
+            Ok(needed) => all.into_iter().partition(|place| needed.contains(place)),
+            Err(error) => {
+                tracing::debug!("the records of discarded events are kept: failed to {error}");
+                (all, Vec::new())
+            }
+        };
+        self.remove_messages(&kept).await?;
+        Ok(obsolete)
+    }
+
+    /// Returns the locations of those `decisions` whose id is in an outbox table.
+    async fn with_outbox_rows(
+        &self,
+        decisions: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<String>, Error> {
+        let (admin, target) = (&self.owner.admin, &self.owner.target);
+        let mut needed = Vec::new();
+        for outbox in source::outboxes(admin, target, target.mapping()).await? {
+            let statement = format!(
+                "with d as materialized ({decisions}) select d.place from d where {}",
+                outbox.has_row("d.id", "d.timestamp_s")
+            );
+            source::create_helper_functions(admin, self.what, &statement).await?;
+            needed.extend(
+                self.query(&statement, parameters, |row| Ok(row.try_get::<_, String>("place")?)).await?,
+            );
+        }
+        Ok(needed)
+    }
+
+    /// Removes the messages from the rows at these physical locations.
+    async fn remove_messages(&self, places: &[String]) -> Result<(), Error> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        let further = if self.schema >= SchemaLevel::ROUTES { ", further = null" } else { "" };
+        let statement = format!(
+            "update postrider.quarantine set {WITHOUT_MESSAGE}{further} where ctid = any (array(
+               select ctid from postrider.quarantine q
+               where slot = $1 and ctid = any ($2::tid[]) and {IS_DECISION}
+                 and (body is not null or headers::text <> '{{}}' or outbox_row is not null)
+               for update skip locked))"
+        );
+        self.execute(&statement, &[(&places, Type::TEXT_ARRAY)]).await.map(drop)
     }
 }

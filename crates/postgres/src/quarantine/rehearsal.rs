@@ -47,6 +47,7 @@ pub(crate) async fn rehearse(
         let what = name_and_limit(&task).0;
         let transaction = Transaction {
             last_decision: 0,
+            seen_decision: 0,
             owner: &owner,
             client: &admin.0.client,
             server: &admin.0.server,
@@ -111,5 +112,5 @@ fn row(index: u32, cause: RowCause) -> RowToStore {
             ..StoredMessage::default()
         },
     };
-    RowToStore { row, cause: Some(cause), due_us: None, replay: None }
+    RowToStore { cause: Some(cause), ..row.into() }
 }

@@ -1,5 +1,6 @@
 //! Inserts undeliverable, spilled and scheduled events into `postrider.quarantine`, in batches.
 
+use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -90,15 +91,27 @@ update postrider.quarantine set further = $4::text::json
 where slot = $1 and commit_lsn = $2 and index = $3 and further is null";
 
 impl Transaction<'_> {
-    /// Inserts the rows of undeliverable events.
-    pub(super) async fn store_failed(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
-        self.count(self.store(rows).await?);
-        Ok(TaskOutput::Quarantined { released: self.follow_heads(rows).await? })
+    /// Runs [`postrider_relay::quarantine::task::Task::Store`].
+    pub(super) async fn store(&self, all: &[RowToStore]) -> Result<TaskOutput, Error> {
+        let unseen = self.erasures_after(self.seen_decision).await?;
+        let erased: Vec<_> = all.iter().filter(|row| row.is_omitted(&unseen)).collect();
+        let mut rows = Cow::Borrowed(all);
+        if !erased.is_empty() {
+            rows.to_mut().retain(|row| !row.is_omitted(&unseen));
+        }
+        self.count(self.insert_all(&rows).await?);
+        if all.iter().any(RowToStore::is_waiting) {
+            return self.cancel_stored(&rows).await;
+        }
+        let released = self.follow_heads(&rows).await?;
+        let keys: Vec<_> =
+            erased.iter().filter_map(|row| row.aggregate.as_ref().map(AggregateHash::of)).collect();
+        let free = if keys.is_empty() { keys } else { self.unblocked_aggregates(&keys, &[]).await? };
+        Ok(TaskOutput::Quarantined { released, free })
     }
 
-    /// Inserts the rows of spilled and scheduled events.
-    pub(super) async fn store_waiting(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
-        self.count(self.store(rows).await?);
+    /// Marks those of the new scheduled rows that are already cancelled, and reads the database's time.
+    async fn cancel_stored(&self, rows: &[RowToStore]) -> Result<TaskOutput, Error> {
         let scheduled = rows.iter().filter(|row| row.due_us.is_some());
         // The database may reject an id for its encoding. Such a row is still checked when it is due.
         let ids: Vec<_> = scheduled.map(|row| row.draft.outbox_id().filter(|id| id.is_ascii())).collect();
@@ -106,12 +119,14 @@ impl Transaction<'_> {
             self.batch(INDEX_SCANS_ONLY).await?;
             self.cancel_among(&ids).await?;
         }
-        let now = self.query("select clock_timestamp()", &[], |row| Ok(unix_us(row.try_get(0)?))).await?;
+        let now = self
+            .query("select clock_timestamp() as now", &[], |row| Ok(unix_us(row.try_get("now")?)))
+            .await?;
         Ok(TaskOutput::Stored { now_us: now.first().copied().unwrap_or_default() })
     }
 
     /// Inserts the rows and counts those that were new.
-    async fn store(&self, rows: &[RowToStore]) -> Result<RowCounts, Error> {
+    async fn insert_all(&self, rows: &[RowToStore]) -> Result<RowCounts, Error> {
         if self.is_unlogged {
             let why = "a crash would empty it because it is unlogged; run: alter table postrider.quarantine set logged";
             return Err(Error::outage(self.what, why));
@@ -298,7 +313,7 @@ mod tests {
             draft: StoredMessage { body: Some(vec![0; bytes].into()), ..StoredMessage::default() },
         };
         let check = |sizes: &[usize], expected: usize| {
-            let stored = |&bytes| RowToStore { row: row(bytes), cause: None, due_us: None, replay: None };
+            let stored = |&bytes| RowToStore::from(row(bytes));
             let rows: Vec<_> = sizes.iter().map(stored).collect();
             assert_eq!(batch_len(&rows), expected, "{sizes:?}");
         };

@@ -19,7 +19,6 @@ use crate::sql::text::{Sql, sql};
 
 pub(crate) use cancel::{CANCELLED, EVENT_OR_REPLAY_CANCELLED};
 pub(crate) use due_times::looks_like_due_time;
-pub(super) use survey::request_row;
 
 /// Makes the planner follow an index in its order, which costs the same however many rows are waiting. The penalty
 /// for an unavoidable sort would otherwise start the JIT compiler.
@@ -32,8 +31,9 @@ pub(super) const SIZE: &str = "(coalesce(octet_length(body), 0)::bigint + octet_
 
 /// Aggregates rows with the columns `state` and `size` for [`counts`].
 pub(super) static COUNTS: Sql = sql! {"
-count(*) filter (where state in {UNDELIVERED}), count(*) filter (where state = {Waiting}),
-coalesce(sum(size) filter (where state = {Waiting}), 0)::bigint, count(*) filter (where state = {Scheduled})"};
+count(*) filter (where state in {UNDELIVERED}) as quarantined, count(*) filter (where state = {Waiting}) as spilled,
+coalesce(sum(size) filter (where state = {Waiting}), 0)::bigint as spilled_bytes,
+count(*) filter (where state = {Scheduled}) as scheduled"};
 
 /// An SQL condition that holds if `task` has to lock the relay's row. `slot` is an SQL literal.
 ///
@@ -56,9 +56,9 @@ pub(super) fn needs_lock(task: &Task, slot: &str) -> String {
 /// Decodes a result row of [`COUNTS`].
 pub(super) fn counts(row: &Row) -> Result<RowCounts, RowError> {
     Ok(RowCounts {
-        quarantined: row.try_get(0)?,
-        spilled: row.try_get(1)?,
-        spilled_bytes: row.try_get(2)?,
-        scheduled: row.try_get(3)?,
+        quarantined: row.try_get("quarantined")?,
+        spilled: row.try_get("spilled")?,
+        spilled_bytes: row.try_get("spilled_bytes")?,
+        scheduled: row.try_get("scheduled")?,
     })
 }

@@ -15,9 +15,9 @@ use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
+use crate::preflight::compat::execute_lost_discards;
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
-use crate::preflight::lost_discards;
 use crate::preflight::source_kind::Source;
 use crate::setup::apply::run_step;
 use crate::setup::init::install_schema;
@@ -84,7 +84,7 @@ pub async fn switch_to_polling(
         let mut selection = None;
         match missed {
             Some(backfill) => {
-                lost_discards::execute(admin, target.slot()).await?;
+                execute_lost_discards(admin, target.slot()).await?;
                 selection = Some(source::select_rows(admin, target, backfill).await?);
             }
             None => preflight::inspect(admin, target).await?.check_no_gap(target)?,

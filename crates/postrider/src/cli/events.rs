@@ -34,7 +34,7 @@ pub(crate) struct Erase {
     /// Confirm that the events can no longer be delivered, replayed or recovered
     #[arg(long)]
     pub(crate) yes: bool,
-    /// How long to wait for the relays to pass the events that they have not read yet
+    /// How long to wait for the relays to confirm that they have stopped the events
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = seconds)]
     pub(crate) wait: u64,
     #[command(flatten)]

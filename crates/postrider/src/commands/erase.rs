@@ -1,23 +1,24 @@
-//! `postrider erase`: removes some events' data from the tables that can keep it.
+//! `postrider erase`: removes some events' data from the tables that can keep it, and stops the relays from sending them.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::Admin;
 use postrider_postgres::internal::{EventFilter, operator, preflight};
+use postrider_postgres::{Admin, RelayTarget};
+use postrider_relay::Columns;
 use serde::Serialize;
 
 use super::{connect, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
 use crate::output::table::{count, escape};
-use crate::output::{print, print_json};
+use crate::output::{notice, print, print_json};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const QUARANTINE: &str = "postrider.quarantine";
 
 /// The output of `--json`.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct ResultJson {
     /// False without `--yes`, when the rows are only counted.
     erased: bool,
@@ -25,68 +26,117 @@ struct ResultJson {
     rows: BTreeMap<String, u64>,
     /// The stored events that were undelivered, and are now discarded.
     discarded: u64,
-    /// The relays that may not have read some of the events yet.
+    /// The events that were at the broker, and that it has confirmed.
+    delivered: u64,
+    /// The relays that may still send some of the events.
     behind: Vec<String>,
+    /// The relays that may still have copies in `postrider.captured` or `postrider.existing`.
+    copies: Vec<String>,
+    /// Whether the relays in `behind` ignore the erasure of events that they have not stored.
+    #[serde(skip)]
+    is_outdated: bool,
 }
 
 pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
     selection::check_aggregates(config, &args.aggregate)?;
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
-    let (admin, target) = (connect(config).await?, build::target(config)?);
+    let (admin, target, columns) = (connect(config).await?, build::target(config)?, config.outbox.columns());
     preflight::require_current_schema(&admin).await?;
-    // The outbox is first, so that no backfill or replay copies a row afterwards.
-    let mut rows: BTreeMap<_, _> =
-        operator::erase_rows(&admin, &target, &config.outbox.columns(), &filter, !args.yes)
-            .await?
-            .into_iter()
-            .collect();
-    let wait = Duration::from_secs(args.wait);
-    let mut behind = if args.yes { wait_for_relays(&admin, wait).await? } else { Vec::new() };
-    let (stored, discarded, withdrawal) = operator::erase_stored(&admin, &target, &filter, !args.yes).await?;
-    if args.yes && behind.is_empty() {
-        behind = withdrawal.wait(&admin, &target, wait).await?;
-    }
-    rows.insert("postrider.quarantine".to_owned(), stored);
-    let result = ResultJson { erased: args.yes, rows, discarded, behind };
+    let result = if args.yes {
+        erase_events(&admin, &target, &columns, &filter, Duration::from_secs(args.wait)).await?
+    } else {
+        let mut rows =
+            BTreeMap::from_iter(operator::erase_rows(&admin, &target, &columns, &filter, true).await?);
+        let (stored, discarded, _) = operator::erase_stored(&admin, &target, &filter, true).await?;
+        rows.insert(QUARANTINE.to_owned(), stored);
+        ResultJson { rows, discarded, ..ResultJson::default() }
+    };
     if args.output.json {
         print_json(&result)?;
     } else {
-        let verb = if args.yes { "erased" } else { "would erase" };
-        for (table, rows) in &result.rows {
-            print(&format!("{}: {verb} {}\n", escape(table), count(*rows, "row")))?;
-        }
-        if discarded > 0 {
-            let verb = if args.yes { "discarded" } else { "would discard" };
-            print(&format!("{verb} {}\n", count(discarded, "undelivered event")))?;
-        }
+        print_counts(&result)?;
     }
+    for relay in result.copies.iter().filter(|relay| !result.behind.contains(relay)) {
+        notice(&format!(
+            "the relay {relay} has not caught up; it does not send the erased events, and deletes its copies when it reaches them"
+        ));
+    }
+    let behind = result.behind.join(" and the relay ");
     Ok(if !args.yes {
         unconfirmed(
             "erased events cannot be delivered, replayed or recovered; nothing was erased, add --yes to confirm",
         )
-    } else if result.behind.is_empty() {
+    } else if behind.is_empty() {
         ExitCode::SUCCESS
+    } else if result.is_outdated {
+        failure(&format!(
+            "the relay {behind} has not caught up, so it may still publish or store some of these events; repeat the command \
+             when it has (see postrider status)"
+        ))
     } else {
         failure(&format!(
-            "the relay {} has not caught up, so it may still publish or store some of these events; repeat the command \
-             when it has (see postrider status)",
-            result.behind.join(" and the relay ")
+            "the relay {behind} has not confirmed the erasure within {} s, so an event may still be at the broker; see \
+             postrider status, and repeat the command",
+            args.wait
         ))
     })
 }
 
-/// Returns the relays that have not passed the committed events within `limit`.
-async fn wait_for_relays(admin: &Admin, limit: Duration) -> anyhow::Result<Vec<String>> {
-    let (deadline, mut behind) = (Instant::now() + limit, Vec::new());
-    for (slot, end) in operator::relay_ends(admin).await? {
-        while !operator::has_passed(admin, &slot, end).await? {
-            if Instant::now() >= deadline {
-                behind.push(slot);
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+/// Erases the events in the order in which they move, so that none can pass from a later step's place to an earlier one's.
+async fn erase_events(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+    wait: Duration,
+) -> anyhow::Result<ResultJson> {
+    // The outbox is first, so that no backfill or replay copies a row afterwards.
+    let mut rows = BTreeMap::from_iter(operator::erase_rows(admin, target, columns, filter, false).await?);
+    let erasure = operator::erase_unstored(admin, target, filter).await?;
+    if erasure.withdrawal.is_some() {
+        // The relays also drop an event that was written between those steps, and its row would look delivered.
+        for (table, more) in operator::erase_rows(admin, target, columns, filter, false).await? {
+            *rows.entry(table).or_default() += more;
         }
     }
-    Ok(behind)
+    let behind = operator::wait_for_backlogs(admin, erasure.outdated, wait).await?;
+    let (stored, undelivered, withdrawal) = operator::erase_stored(admin, target, filter, false).await?;
+    rows.insert(QUARANTINE.to_owned(), stored);
+    let mut result =
+        ResultJson { erased: true, rows, is_outdated: !behind.is_empty(), behind, ..ResultJson::default() };
+
+    let deadline = Instant::now() + wait;
+    for withdrawal in erasure.withdrawal.into_iter().chain([withdrawal]) {
+        if result.behind.is_empty() {
+            result.behind =
+                withdrawal.wait(admin, target, deadline.saturating_duration_since(Instant::now())).await?;
+        }
+    }
+    [result.discarded, result.delivered] =
+        operator::erasure_outcome(admin, withdrawal).await?.unwrap_or([undelivered, 0]);
+    if let Some(unstored) = erasure.withdrawal {
+        result.delivered +=
+            operator::erasure_outcome(admin, unstored).await?.map_or(0, |[_, delivered]| delivered);
+        result.copies = operator::relays_with_copies(admin, unstored).await?;
+    }
+    Ok(result)
+}
+
+fn print_counts(result: &ResultJson) -> anyhow::Result<()> {
+    let (erased, discarded) =
+        if result.erased { ("erased", "discarded") } else { ("would erase", "would discard") };
+    for (table, rows) in &result.rows {
+        print(&format!("{}: {erased} {}\n", escape(table), count(*rows, "row")))?;
+    }
+    if result.discarded > 0 {
+        print(&format!("{discarded} {}\n", count(result.discarded, "undelivered event")))?;
+    }
+    if result.delivered > 0 {
+        print(&format!(
+            "delivered before the erasure could stop it: {}\n",
+            count(result.delivered, "event")
+        ))?;
+    }
+    Ok(())
 }

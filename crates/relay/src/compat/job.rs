@@ -188,12 +188,13 @@ impl From<JobResult> for TaskResult {
         let mut change = RowCounts::default();
         let output = match result {
             JobResult::Opened { parked, undelivered, released, page } => {
-                TaskOutput::Opened { parked, discarded: Vec::new(), undelivered, released, page }
+                let (discarded, erased) = Default::default();
+                TaskOutput::Opened { parked, discarded, erased, undelivered, released, page }
             }
             JobResult::Positions(page) => TaskOutput::Positions(page),
             JobResult::Stored { new } => {
                 change.quarantined = new.cast_signed();
-                TaskOutput::Quarantined { released: Vec::new() }
+                TaskOutput::Quarantined { released: Vec::new(), free: Vec::new() }
             }
             JobResult::Released { rows, aggregates }
             | JobResult::Parked { rows, aggregates }

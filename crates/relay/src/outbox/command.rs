@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use serde::Deserialize;
 
+use super::Erasures;
 use crate::message::AggregateHash;
 use crate::pgoutput::{Position, RelationMessage, Value};
 
@@ -44,6 +45,8 @@ pub struct Decision {
     pub command: Command,
     /// The number of changed rows.
     pub rows: u64,
+    /// The events without a row that the relay must drop.
+    pub erasure: Option<Box<Erasures>>,
 }
 
 /// The argument of a replay request. It contains the whole outbox row, so the relay never queries the outbox.
@@ -105,10 +108,8 @@ impl StoredRequest {
         let verb = OperatorAction::named(verb)?;
         if let Some(rows) = argument.applied {
             let request = argument.request(Position::default(), id, by).ok()?;
-            return Some(Self::Decision(Decision {
-                command: Command { slot: argument.slot, verb, request },
-                rows,
-            }));
+            let command = Command { slot: argument.slot, verb, request };
+            return Some(Self::Decision(Decision { command, rows, erasure: argument.erasure }));
         }
         let position = Position { commit_lsn: argument.before.as_deref()?.parse().ok()?, index: 0 };
         Some(Self::Quarantine(verb, argument.request(position, id, by).ok()?))
@@ -164,6 +165,8 @@ struct Argument {
     /// See [`Decision::rows`].
     #[serde(default)]
     applied: Option<u64>,
+    #[serde(default)]
+    erasure: Option<Box<Erasures>>,
 }
 
 impl Argument {
@@ -226,13 +229,13 @@ impl CommandLayout {
             argument.request(position, id, text(self.requested_by, "requested_by").unwrap_or_default())?;
         let command = Command { slot: argument.slot, verb, request };
         Ok(match argument.applied {
-            Some(rows) => OperatorRequest::Decision(Decision { command, rows }),
+            Some(rows) => OperatorRequest::Decision(Decision { command, rows, erasure: argument.erasure }),
             None => OperatorRequest::Quarantine(command),
         })
     }
 }
 
-fn parse_hash(digits: &str) -> Option<AggregateHash> {
+pub(super) fn parse_hash(digits: &str) -> Option<AggregateHash> {
     hex::FromHex::from_hex(digits).ok().map(AggregateHash)
 }
 

@@ -276,6 +276,16 @@ impl Aggregates {
             .flat_map(|(id, aggregate)| aggregate.queue.iter().map(move |event| (AggregateId(id), event)))
     }
 
+    /// Every event that is not in flight, with the key of its aggregate.
+    pub(super) fn queued_mut(
+        &mut self,
+    ) -> impl Iterator<Item = (Option<&AggregateKey>, &mut OutstandingEvent)> {
+        self.entries.iter_mut().flat_map(|(_, Aggregate { key, queue, .. })| {
+            let key = key.as_ref();
+            queue.iter_mut().map(move |event| (key, event))
+        })
+    }
+
     /// Each aggregate with its events that are not in flight.
     pub(super) fn queues(&self) -> impl Iterator<Item = (AggregateId, &VecDeque<OutstandingEvent>)> {
         self.entries.iter().map(|(id, aggregate)| (AggregateId(id), &aggregate.queue))

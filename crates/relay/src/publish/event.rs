@@ -3,7 +3,8 @@
 use crate::ack::PendingAck;
 use crate::context::Context;
 use crate::mapping::{RouteResult, UnmappableRow};
-use crate::message::{AggregateHash, Message, Reason, StoredMessage};
+use crate::message::{AggregateHash, AggregateKey, Message, Reason, StoredMessage};
+use crate::outbox::{Erasures, EventIdentity};
 use crate::pgoutput::Position;
 
 /// How pacing applies to an event.
@@ -54,6 +55,8 @@ pub(crate) struct OutstandingEvent {
     pub(crate) is_redirected: bool,
     /// The event is being spilled because the broker rejects it or its route.
     pub(crate) was_rejected: bool,
+    /// An operator has erased the event, so it must be neither sent nor stored.
+    pub(crate) is_erased: bool,
     pub(crate) pace: Pace,
 }
 
@@ -139,12 +142,39 @@ impl OutstandingEvent {
             replay: None,
             is_redirected: false,
             was_rejected: false,
+            is_erased: false,
             pace,
         }
     }
 
     pub(crate) fn message(&self) -> Option<&Message> {
         self.content.as_ref().ok()
+    }
+
+    /// Whether the event completes without being sent, because it is erased or its replay is cancelled.
+    pub(crate) fn is_dropped(&self, cx: &Context) -> bool {
+        self.is_erased || cx.replays.is_cancelled(self.replay)
+    }
+
+    pub(crate) fn identity<'a>(&'a self, aggregate: Option<&'a AggregateKey>) -> EventIdentity<'a> {
+        EventIdentity {
+            commit_lsn: self.position.commit_lsn,
+            committed_us: self.committed_us,
+            ids: match &self.content {
+                Ok(message) => [Some(message.message_id()), message.outbox_id()],
+                Err(stored) => [stored.message_id.as_deref(), stored.outbox_id()],
+            },
+            aggregate,
+            is_replay: self.replay.is_some() || self.is_redirected,
+        }
+    }
+
+    /// Marks the event if it came from the stream and `erasure` selects it. Returns whether that is the case.
+    pub(crate) fn erase(&mut self, aggregate: Option<&AggregateKey>, erasure: &Erasures) -> bool {
+        let is_selected =
+            matches!(self.target, AckTarget::Slot(_)) && erasure.contains(self.identity(aggregate));
+        self.is_erased |= is_selected;
+        is_selected
     }
 
     pub(super) fn is_canary(&self) -> bool {
@@ -169,6 +199,7 @@ impl OutstandingEvent {
             messages_delivered: self.messages_delivered.saturating_add(1),
             replay: self.replay,
             is_redirected: self.is_redirected,
+            is_erased: self.is_erased,
             pace: if self.pace == Pace::Exempt { Pace::Exempt } else { Pace::Paced },
             ..next
         }

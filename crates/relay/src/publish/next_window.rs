@@ -31,7 +31,7 @@ enum Decision {
         frame_max: u32,
     },
     Unmappable,
-    ReplayCancelled,
+    Dropped,
 }
 
 /// The inputs that are constant during one call of [`Scheduler::next_window`].
@@ -62,8 +62,8 @@ impl SendRules<'_> {
         let Some(message) = event.message().filter(|_| event.failure.is_none()) else {
             return Decision::Unmappable;
         };
-        if self.cx.replays.is_cancelled(event.replay) {
-            return Decision::ReplayCancelled;
+        if event.is_dropped(self.cx) {
+            return Decision::Dropped;
         }
         if event.header_bytes > frame_max as usize {
             return Decision::HeadersTooLarge { frame_max };
@@ -274,7 +274,7 @@ impl Scheduler {
         match decision {
             // The relay is about to exit, so the aggregate stays unscheduled.
             Decision::Withhold => {}
-            Decision::ReplayCancelled => self.aggregates.withdraw(id),
+            Decision::Dropped => self.aggregates.withdraw(id),
             Decision::SendAlone => self.aggregates.resume(id, Next::Alone),
             Decision::RouteWaiting => {
                 let waiters = self.exchanges.cancel_probe(message);

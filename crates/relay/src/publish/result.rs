@@ -97,6 +97,9 @@ struct Handler<'a> {
 impl Handler<'_> {
     fn on_confirm(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.scheduler.confirms += u64::from(!event.is_canary());
+        if event.is_erased {
+            self.scheduler.erased_confirms.push(event.position);
+        }
         let Scheduler { aggregates, routes, pacing, exchanges, hold, .. } = self.scheduler;
         aggregates.resume_all(routes.confirmed(published(&event)));
         aggregates.resume_all(exchanges.verified(published(&event)));

@@ -98,6 +98,10 @@ impl Windows {
         self.in_flight.values().flat_map(|window| &window.items).flatten().map(|(id, event)| (*id, event))
     }
 
+    pub(super) fn events_mut(&mut self) -> impl Iterator<Item = &mut (AggregateId, OutstandingEvent)> {
+        self.in_flight.values_mut().flat_map(|window| &mut window.items).flatten()
+    }
+
     /// The aggregate of each event in flight that has neither failed nor stalled.
     pub(super) fn flowing_aggregates(&self) -> impl Iterator<Item = AggregateId> {
         let flowing = self.on_lanes().filter(|window| window.class == SendClass::New);

@@ -10,6 +10,8 @@ use super::aggregates::{AggregateId, Next};
 use super::event::{DeliveryFailure, OutstandingEvent, RetriedRow};
 use crate::context::{Context, Notice, OutcomeKind};
 use crate::message::{AggregateKey, Reason};
+use crate::outbox::Erasures;
+use crate::pgoutput::Position;
 
 impl Scheduler {
     /// Returns the next aggregate whose head has failed permanently, and that head. The aggregate stays
@@ -144,6 +146,32 @@ impl Scheduler {
     pub(crate) fn retried_rows(&self) -> Vec<(AggregateId, RetriedRow)> {
         let events = self.aggregates.queued().chain(self.windows.events());
         events.filter_map(|(id, event)| Some((id, event.retried_row()?))).collect()
+    }
+
+    /// The positions of the events that are at the broker.
+    pub(crate) fn in_flight(&self) -> impl Iterator<Item = Position> {
+        self.windows.events().map(|(_, event)| event.position)
+    }
+
+    /// Marks the events that `erasure` selects, so that each is dropped when its turn comes. Returns those in flight.
+    pub(crate) fn erase(&mut self, erasure: &Erasures) -> BTreeSet<Position> {
+        let mut in_flight = BTreeSet::new();
+        for (id, event) in self.windows.events_mut() {
+            if event.erase(self.aggregates.key(*id), erasure) {
+                in_flight.insert(event.position);
+            }
+        }
+        for (key, event) in self.aggregates.queued_mut() {
+            event.erase(key, erasure);
+        }
+        self.aggregates.resume_paused();
+        self.retry_now(|head| head.is_erased);
+        in_flight
+    }
+
+    /// Returns the erased events that the broker has confirmed since the last call.
+    pub(crate) fn take_erased_confirms(&mut self) -> Vec<Position> {
+        std::mem::take(&mut self.erased_confirms)
     }
 
     /// Stops publishing these aggregates. Collect their events with [`Self::next_cancelled`].

@@ -9,9 +9,12 @@
 //! 3. A [`Task::Refresh`](super::task::Task::Refresh) reads the state of the aggregates for the index, and tells the
 //!    waiting command that its result is final.
 //!
+//! An erasure also selects events that have no row. Step 2 marks those that are in memory, and the others are dropped as they
+//! are read.
+//!
 //! These steps are idempotent, so it does not matter that a decision usually arrives in both ways.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -22,9 +25,9 @@ use super::turns::unit_of;
 use crate::ack::PendingAck;
 use crate::context::{Context, Notice};
 use crate::message::{AggregateHash, AggregateKey};
-use crate::outbox::{Command, Decision, OperatorAction, Request};
+use crate::outbox::{Command, Decision, Erasures, EventIdentity, OperatorAction, Request};
 use crate::pgoutput::Position;
-use crate::publish::{RetriedRow, Scheduler};
+use crate::publish::{OutstandingEvent, RetriedRow, Scheduler};
 
 /// The decisions of one replication session, by their ids in `postrider.command`. Ids increase in the order of commits.
 #[derive(Debug, Default)]
@@ -43,6 +46,13 @@ pub(super) struct Decisions {
     discarded: BTreeMap<AggregateHash, Range<Position>>,
     /// The end of the last of those ranges.
     discarded_end: Position,
+    /// The last decision that has come through the stream.
+    streamed: i64,
+    /// The aggregates that a survey has shown to be discarded as a whole, each with that decision. Their events that are
+    /// still in the stream must reach the table, where they are stored as discarded.
+    discarded_early: HashMap<AggregateHash, i64>,
+    /// The erasures whose events may be unread.
+    erased: Erasures,
 }
 
 #[derive(Debug)]
@@ -52,11 +62,30 @@ struct Pending {
     streamed: Option<(PendingAck, usize)>,
     /// The units that have yet to leave memory. `None` until they have been withdrawn from the scheduler.
     units: Option<BTreeSet<Unit>>,
+    /// The events of an erasure that were at the broker, and those of them that it has confirmed since.
+    in_flight: BTreeSet<Position>,
+    delivered: BTreeSet<Position>,
+    outcome: Outcome,
+}
+
+/// What the command can be told before the units have left memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Unknown,
+    /// None of the decision's own rows was sent. The units only wait for the results of other rows.
+    Final,
+    Reported,
 }
 
 impl Decisions {
     /// Starts after the decision `last`, which the newly loaded index reflects.
-    pub(super) fn start_after(&mut self, last: i64, discarded: Vec<(AggregateHash, Range<Position>)>) {
+    pub(super) fn start_after(
+        &mut self,
+        last: i64,
+        discarded: Vec<(AggregateHash, Range<Position>)>,
+        erased: Erasures,
+    ) {
+        self.erased = erased;
         (self.latest, self.read, self.seen) = (last, last, last);
         self.discarded_end = discarded.iter().map(|(_, range)| range.end).max().unwrap_or_default();
         self.discarded = discarded.into_iter().collect();
@@ -99,8 +128,34 @@ impl Decisions {
     }
 
     fn push(&mut self, decision: Decision, streamed: Option<(PendingAck, usize)>) {
-        self.read = self.read.max(decision.command.request.id);
-        self.pending.push(Pending { decision, streamed, units: None });
+        let Command { verb, request, .. } = &decision.command;
+        self.read = self.read.max(request.id);
+        if streamed.is_some() {
+            self.streamed = request.id;
+            self.discarded_early.retain(|_, id| *id > request.id);
+        } else if *verb == OperatorAction::Discard && request.id > self.streamed {
+            self.discarded_early.extend(request.aggregates.iter().map(|key| (*key, request.id)));
+        }
+        match &decision.erasure {
+            // The stream has passed all events that precede the request.
+            Some(erasure) if streamed.is_some() => self.erased.remove(erasure),
+            Some(erasure) => self.erased.add(erasure),
+            None => {}
+        }
+        let (in_flight, delivered) = Default::default();
+        self.pending.push(Pending {
+            decision,
+            streamed,
+            units: None,
+            in_flight,
+            delivered,
+            outcome: Outcome::Unknown,
+        });
+    }
+
+    /// Whether the stream has yet to reach a decision that discarded the aggregate as a whole.
+    pub(super) fn has_unread_followers(&self, key: AggregateHash) -> bool {
+        self.discarded_early.contains_key(&key)
     }
 
     /// The id of the last decision, if the index reflects all of them.
@@ -122,7 +177,19 @@ impl Quarantine {
         self.decisions.push(decision, Some((ack, bytes)));
     }
 
-    /// Stops sending the rows of new decisions. This waits for the running task, which may have read such a row before
+    /// Whether an event that was just read is erased. The event's own time can be that of its insert, so this takes the
+    /// time of the commit.
+    pub(crate) fn is_erased(
+        &self,
+        aggregate: Option<&AggregateKey>,
+        event: &OutstandingEvent,
+        committed_us: i64,
+    ) -> bool {
+        let erased = &self.decisions.erased;
+        !erased.is_empty() && erased.contains(EventIdentity { committed_us, ..event.identity(aggregate) })
+    }
+
+    /// Stops sending the events of new decisions. This waits for the running task, which may have read such a row before
     /// the decision committed.
     pub(super) fn withdraw_decided_rows(&mut self, scheduler: &mut Scheduler) {
         let Decisions { pending, seen, .. } = &mut self.decisions;
@@ -130,30 +197,66 @@ impl Quarantine {
             return;
         }
         let unsent = scheduler.retried_rows();
-        let confirmed = self.retries.delivered().iter().chain(self.waiting.delivered());
-        let loaded: Vec<_> = unsent.iter().map(|(_, row)| row).chain(confirmed).collect();
-        let mut stopped = BTreeSet::new();
-        for Pending { decision, units, .. } in pending.iter_mut().filter(|pending| pending.units.is_none()) {
-            let Command { verb, request, .. } = &decision.command;
-            let rows = if *verb == OperatorAction::Retry { &[] } else { &loaded[..] };
-            stopped.extend(units.insert(named_units(request, rows)).iter().copied());
+        let confirmed: Vec<_> =
+            self.retries.delivered().iter().chain(self.waiting.delivered()).copied().collect();
+        let sent: HashSet<_> =
+            scheduler.in_flight().chain(confirmed.iter().map(|row| row.position)).collect();
+        let loaded: Vec<_> = unsent.iter().map(|(_, row)| row).chain(&confirmed).collect();
+        let (mut stopped, mut erasures) = (BTreeSet::new(), Vec::new());
+        for pending in pending.iter_mut().filter(|pending| pending.units.is_none()) {
+            let Command { verb, request, .. } = &pending.decision.command;
+            let rows = if *verb == OperatorAction::Retry { Vec::new() } else { named_rows(request, &loaded) };
+            if !rows.is_empty() && rows.iter().all(|row| !sent.contains(&row.position)) {
+                pending.outcome = Outcome::Final;
+            }
+            stopped.extend(pending.units.insert(rows.into_iter().map(unit_of).collect()).iter().copied());
             *seen = request.id.max(*seen);
+            erasures
+                .extend(pending.decision.erasure.as_ref().map(|erasure| (erasure, &mut pending.in_flight)));
         }
         let ids = unsent.iter().filter(|(_, row)| stopped.contains(&unit_of(row))).map(|(id, _)| *id);
         scheduler.cancel(&ids.collect());
+        // This comes last, because it can put aggregates on the failed list, where they cannot be cancelled.
+        for (erasure, in_flight) in erasures {
+            self.tasks.erase(erasure);
+            self.waiting.erase(erasure);
+            *in_flight = scheduler.erase(erasure);
+        }
     }
 
-    /// Queues a refresh for each decision whose units have left memory. Call it before a task could load them again.
-    pub(super) fn queue_refreshes(&mut self) {
+    /// Queues a refresh for each decision whose units have left memory, and an earlier one if its outcome is final before
+    /// that. Call it before a task could load the units again.
+    pub(super) fn queue_refreshes(&mut self, scheduler: &mut Scheduler) {
         let Decisions { pending, seen, refreshing, .. } = &mut self.decisions;
-        for units in pending.iter_mut().filter_map(|pending| pending.units.as_mut()) {
-            units.retain(|unit| self.retries.is_loaded(*unit) || self.waiting.is_unit_loaded(*unit));
+        let confirmed = scheduler.take_erased_confirms();
+        for Pending { units, in_flight, delivered, .. } in pending.iter_mut() {
+            if let Some(units) = units {
+                units.retain(|unit| self.retries.is_loaded(*unit) || self.waiting.is_unit_loaded(*unit));
+            }
+            if !in_flight.is_empty() {
+                delivered.extend(confirmed.iter().filter(|position| in_flight.contains(position)));
+                *in_flight = scheduler.in_flight().filter(|position| in_flight.contains(position)).collect();
+            }
         }
-        let is_settled = |pending: &mut Pending| pending.units.as_ref().is_some_and(BTreeSet::is_empty);
-        let settled: Vec<_> = pending.extract_if(.., is_settled).collect();
-        for Pending { decision, streamed, .. } in settled {
-            let unsettled = pending.iter().map(|other| other.decision.command.request.id).collect();
-            let refresh = Refresh { decision, is_streamed: streamed.is_some(), seen: *seen, unsettled };
+        let is_settled = |pending: &mut Pending| {
+            pending.units.as_ref().is_some_and(BTreeSet::is_empty) && pending.in_flight.is_empty()
+        };
+        let settled = pending.extract_if(.., is_settled);
+        let mut due: Vec<_> = settled.map(|one| (one.decision, one.streamed, one.delivered.len())).collect();
+        for one in pending.iter_mut().filter(|one| one.outcome == Outcome::Final) {
+            one.outcome = Outcome::Reported;
+            due.push((one.decision.clone(), None, 0));
+        }
+        let mut due = due.into_iter();
+        while let Some((decision, streamed, delivered)) = due.next() {
+            let unknown =
+                pending.iter().filter(|other| other.outcome == Outcome::Unknown).map(|other| &other.decision);
+            // A command reads the number of delivered events as soon as its decision is settled.
+            let unrecorded =
+                due.as_slice().iter().filter(|(.., delivered)| *delivered > 0).map(|(other, ..)| other);
+            let unsettled = unknown.chain(unrecorded).map(|other| other.command.request.id).collect();
+            let refresh =
+                Refresh { decision, is_streamed: streamed.is_some(), seen: *seen, unsettled, delivered };
             self.tasks.push(Item::Refresh(refresh, streamed));
             *refreshing += 1;
         }
@@ -168,14 +271,10 @@ impl Quarantine {
         refresh: &Refresh,
         aggregates: &[(AggregateHash, Option<bool>)],
     ) {
-        let Decision { command: Command { verb, request, .. }, rows } = &refresh.decision;
-        // A discard of whole aggregates includes their events that are still in the stream. Those must reach the table,
-        // where they are stored as discarded, so the aggregates stay parked until the stream has the decision too.
-        let awaits_stream = *verb == OperatorAction::Discard && !refresh.is_streamed;
-        let kept: HashSet<_> = request.aggregates.iter().filter(|_| awaits_stream).collect();
+        let Decision { command: Command { verb, request, .. }, rows, .. } = &refresh.decision;
         for (key, released) in aggregates {
             self.index.set_releasing([*key], *released == Some(true));
-            if released.is_none() && !kept.contains(key) {
+            if released.is_none() {
                 self.unpark(*key);
             }
         }
@@ -200,13 +299,13 @@ impl Quarantine {
     }
 }
 
-/// The units of those `rows` that a request names.
-fn named_units(request: &Request, rows: &[&RetriedRow]) -> BTreeSet<Unit> {
+/// Those of the `rows` that a request names.
+fn named_rows<'a>(request: &Request, rows: &[&'a RetriedRow]) -> Vec<&'a RetriedRow> {
     let keys: HashSet<_> = request.aggregates.iter().collect();
     let positions: HashSet<_> = request.positions.iter().collect();
     let is_named = |row: &RetriedRow| {
         positions.contains(&row.position)
             || !row.is_waiting && row.order_key.is_some_and(|key| keys.contains(&key))
     };
-    rows.iter().filter(|row| is_named(row)).map(|row| unit_of(row)).collect()
+    rows.iter().copied().filter(|row| is_named(row)).collect()
 }

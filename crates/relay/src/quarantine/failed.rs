@@ -4,7 +4,6 @@
 //! and finally `delivered` or `discarded`.
 
 pub(super) mod auto_retry;
-mod cancel_retry;
 pub(super) mod index;
 pub(super) mod recount;
 pub(super) mod retry;

@@ -12,7 +12,7 @@ use crate::outbox::{OperatorAction, Request};
 use crate::pgoutput::Position;
 
 pub use crate::context::ReplayProgress;
-pub use crate::outbox::Decision;
+pub use crate::outbox::{Decision, Erasures, EventIdentity};
 
 /// Identifies one run of a task. Ids are never reused within a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,8 @@ pub enum Task {
     Open { positions: usize },
     /// Read the next page of stored positions.
     Positions { after: Position, positions: usize },
-    /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed.
+    /// Insert these rows, leaving existing rows unchanged. Either all of them are waiting or all have failed. Omit the
+    /// erased ones, including those of an erasure that the relay has not seen yet.
     Store(Vec<RowToStore>),
     /// Read the state of the aggregates that a decision has changed, and record that the relay has seen it.
     Refresh(Refresh),
@@ -88,7 +89,7 @@ pub enum Task {
 /// The argument of [`Task::Refresh`].
 #[derive(Clone, Debug)]
 pub struct Refresh {
-    /// The decision. The relay has none of the rows that it stopped in memory, and has recorded their confirms.
+    /// The decision. The relay is sending none of the events that it stopped, and has recorded their confirms.
     pub decision: Decision,
     /// Whether the decision came through the stream, so that the relay has stored all earlier events.
     pub is_streamed: bool,
@@ -96,6 +97,8 @@ pub struct Refresh {
     pub seen: i64,
     /// Those ids up to `seen` whose decisions still wait for the broker.
     pub unsettled: Vec<i64>,
+    /// For an erasure, the number of its events that were in flight and have been confirmed.
+    pub delivered: usize,
 }
 
 /// How a request has reached the relay.
@@ -155,6 +158,14 @@ pub struct RowToStore {
     pub due_us: Option<i64>,
     /// The replay that the event belongs to.
     pub replay: Option<i64>,
+    /// The event was erased while it waited for this task.
+    pub is_erased: bool,
+}
+
+impl From<NewRow> for RowToStore {
+    fn from(row: NewRow) -> Self {
+        Self { row, cause: None, due_us: None, replay: None, is_erased: false }
+    }
 }
 
 impl std::ops::Deref for RowToStore {
@@ -166,6 +177,18 @@ impl std::ops::Deref for RowToStore {
 }
 
 impl RowToStore {
+    /// Whether the row must be omitted. `unseen` are the erasures that the relay may not know of yet.
+    pub fn is_omitted(&self, unseen: &Erasures) -> bool {
+        self.is_erased
+            || unseen.contains(EventIdentity {
+                commit_lsn: self.position.commit_lsn,
+                committed_us: self.committed_us,
+                ids: [self.draft.message_id.as_deref(), self.draft.outbox_id()],
+                aggregate: self.aggregate.as_ref(),
+                is_replay: self.replay.is_some(),
+            })
+    }
+
     /// Whether the row has the state `waiting` or `scheduled`.
     pub fn is_waiting(&self) -> bool {
         use RowCause::{BusyAggregate, DueTime, RejectingRoute, Replay};
@@ -295,6 +318,8 @@ pub enum TaskOutput {
         parked: Vec<ParkedAggregate>,
         /// The aggregates that were discarded as a whole, each with the positions of the followers that the slot may send.
         discarded: Vec<(AggregateHash, Range<Position>)>,
+        /// The erasures whose events the source may still send.
+        erased: Erasures,
         /// The number of rows that are parked or released.
         undelivered: u64,
         /// Whether any row is released.
@@ -306,8 +331,8 @@ pub enum TaskOutput {
     Positions(PositionPage),
     /// For [`Task::Store`] of failed events. New rows take the state of their aggregate's first undelivered row, because a
     /// decision may have changed it. They are released if no such row precedes a follower. `released` lists the
-    /// aggregates whose rows were released in either way.
-    Quarantined { released: Vec<AggregateHash> },
+    /// aggregates whose rows were released in either way, and `free` those of omitted rows that have no undelivered row.
+    Quarantined { released: Vec<AggregateHash>, free: Vec<AggregateHash> },
     /// For [`Task::Refresh`]: each aggregate that the decision names, directly or through a row, and whether its rows are
     /// released. That is `None` if it has no undelivered row.
     Refreshed(Vec<(AggregateHash, Option<bool>)>),

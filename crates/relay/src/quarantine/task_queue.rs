@@ -16,7 +16,7 @@ use super::task::{Arrival, Refresh, RowCause, RowToStore, Task, TaskId};
 use super::waiting::WaitingRows;
 use crate::ack::PendingAck;
 use crate::message::{AggregateHash, AggregateKey, Reason};
-use crate::outbox::{OperatorAction, Request};
+use crate::outbox::{Erasures, OperatorAction, Request};
 use crate::pgoutput::Position;
 use crate::publish::{DeliveryFailure, OutstandingEvent, RetriedRow};
 
@@ -123,6 +123,15 @@ impl TaskQueue {
         let request = self.items.front().filter(|_| may_start).and_then(cancelling_request)?;
         self.cancel_started = true;
         Some(request)
+    }
+
+    /// Marks the queued events that `erasure` selects.
+    pub(super) fn erase(&mut self, erasure: &Erasures) {
+        for item in &mut self.items {
+            if let Item::Row(row) = item {
+                row.event.erase(row.aggregate.as_ref(), erasure);
+            }
+        }
     }
 
     /// Drops all tasks for a new session. The result of the running task will be ignored.
@@ -332,5 +341,11 @@ fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> RowToStore {
         committed_us: event.committed_us,
         draft: event.take_stored(),
     };
-    RowToStore { row, cause: Some(cause_of(failure)), due_us: None, replay: event.replay }
+    RowToStore {
+        row,
+        cause: Some(cause_of(failure)),
+        due_us: None,
+        replay: event.replay,
+        is_erased: event.is_erased,
+    }
 }

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use super::Quarantine;
-use super::task::{Task, TaskId, TaskOutput, TaskResult};
+use super::task::{Survey, SurveyResult, Task, TaskId, TaskOutput, TaskResult};
 use super::task_queue::{EventToQuarantine, Item, OnFinish};
 use crate::context::{Context, Notice, OutcomeKind};
 use crate::message::AggregateHash;
-use crate::outbox::OperatorAction;
 use crate::publish::Scheduler;
 
 /// The longest delay before a failed task is repeated. It is short because the slot may be waiting for the task.
@@ -35,21 +34,35 @@ impl Quarantine {
         }
         self.index.undelivered = self.index.undelivered.saturating_add_signed(change.quarantined);
         match (output, &*task, on_finish) {
-            (TaskOutput::Opened { parked, discarded, undelivered, released, page }, ..) => {
+            (TaskOutput::Opened { parked, discarded, erased, undelivered, released, page }, ..) => {
                 self.index.load(&parked, undelivered, page);
-                self.decisions.start_after(last_decision, discarded);
+                self.decisions.start_after(last_decision, discarded, erased);
                 if released {
                     self.retries.mark_more();
                 }
             }
             (TaskOutput::Positions(page), ..) => self.index.add_page(page),
-            (TaskOutput::Quarantined { released }, _, OnFinish::CompleteEvents(rows)) => {
+            (TaskOutput::Quarantined { released, free }, _, OnFinish::CompleteEvents(rows)) => {
                 self.index.set_releasing(released, true);
+                self.on_rows_resolved(0, &free);
                 self.on_quarantined(cx, now, rows);
             }
-            (TaskOutput::Changed { rows, aggregates }, task, on_finish) => {
+            (TaskOutput::Changed { rows, aggregates }, Task::Delivered(_), on_finish) => {
                 self.release(cx, on_finish);
-                self.on_changed(cx, scheduler, now, task, rows, aggregates);
+                self.auto_retry.on_delivery();
+                self.on_rows_resolved(rows, &aggregates);
+            }
+            (TaskOutput::Changed { rows, aggregates }, Task::AutoRetry, _) => {
+                self.auto_retry.finish(now, cx.settings.backoff.max);
+                self.index.set_releasing(aggregates, true);
+                self.retries.mark_more();
+                if rows > 0 {
+                    scheduler.probe_routes_now(now);
+                }
+            }
+            (TaskOutput::Changed { rows, aggregates }, Task::Request { action, request, .. }, on_finish) => {
+                self.release(cx, on_finish);
+                self.on_executed(cx, scheduler, now, (*action, request), rows, aggregates);
             }
             (TaskOutput::Refreshed(aggregates), Task::Refresh(refresh), on_finish) => {
                 self.release(cx, on_finish);
@@ -99,19 +112,30 @@ impl Quarantine {
                 }
             }
             (TaskOutput::Surveyed(result), Task::Survey(survey), _) => {
-                if let Some(counts) = result.counts {
-                    self.index.undelivered = counts.quarantined.try_into().unwrap_or_default();
-                    self.look_for_released_rows();
-                }
-                let (requests, decisions) = self.waiting.on_surveyed(cx, scheduler, now, *result);
-                if survey.decisions_after.is_some() {
-                    self.decisions.on_surveyed(decisions);
-                }
-                for (action, request) in requests {
-                    self.tasks.push(Item::Request(action, request, None));
-                }
+                self.on_surveyed(cx, scheduler, now, survey, *result);
             }
             (output, task, _) => panic!("{output:?} is not the output of {task:?}"),
+        }
+    }
+
+    fn on_surveyed(
+        &mut self,
+        cx: &mut Context,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        survey: &Survey,
+        result: SurveyResult,
+    ) {
+        if let Some(counts) = result.counts {
+            self.index.undelivered = counts.quarantined.try_into().unwrap_or_default();
+            self.look_for_released_rows();
+        }
+        let (requests, decisions) = self.waiting.on_surveyed(cx, scheduler, now, result);
+        if survey.decisions_after.is_some() {
+            self.decisions.on_surveyed(decisions);
+        }
+        for (action, request) in requests {
+            self.tasks.push(Item::Request(action, request, None));
         }
     }
 
@@ -140,56 +164,8 @@ impl Quarantine {
         }
     }
 
-    /// Applies a [`TaskOutput::Changed`].
-    fn on_changed(
-        &mut self,
-        cx: &mut Context,
-        scheduler: &mut Scheduler,
-        now: Duration,
-        task: &Task,
-        rows: u64,
-        aggregates: Vec<AggregateHash>,
-    ) {
-        if let Task::Request { request, .. } = task {
-            self.retries.on_request(request, &aggregates);
-        }
-        match task {
-            Task::Request { action: OperatorAction::Retry, .. } | Task::AutoRetry => {
-                let is_automatic = matches!(task, Task::AutoRetry);
-                if is_automatic {
-                    self.auto_retry.finish(now, cx.settings.backoff.max);
-                }
-                self.index.set_releasing(aggregates, true);
-                self.retries.mark_more();
-                // An operator who retries has probably fixed a route.
-                if rows > 0 || !is_automatic {
-                    scheduler.probe_routes_now(now);
-                }
-            }
-            Task::Request { action: OperatorAction::Discard, request, .. } => {
-                self.on_rows_resolved(rows, &aggregates);
-                // The broker may have rejected only the discarded messages.
-                scheduler.end_pauses(now);
-                // The `postrider.erase` of release 0.3 changes its rows before it submits the request, so the counts are unknown.
-                if rows < request.positions.len() as u64 {
-                    self.waiting.on_task_failed();
-                    self.waiting.on_erased(&aggregates);
-                }
-            }
-            Task::Request { action: OperatorAction::Park, .. } => self.index.set_releasing(aggregates, false),
-            Task::Delivered(_) => {
-                self.auto_retry.on_delivery();
-                self.on_rows_resolved(rows, &aggregates);
-            }
-            _ => panic!("{task:?} changes the state of no row"),
-        }
-        if let Task::Request { action, request, .. } = task {
-            cx.telemetry.notify(Notice::Followed { id: request.id, verb: action.as_str(), rows });
-        }
-    }
-
     /// Accounts for delivered or discarded rows. The `free` aggregates have no undelivered row left.
-    fn on_rows_resolved(&mut self, rows: u64, free: &[AggregateHash]) {
+    pub(super) fn on_rows_resolved(&mut self, rows: u64, free: &[AggregateHash]) {
         self.index.undelivered = self.index.undelivered.saturating_sub(rows);
         for &key in free {
             self.unpark(key);

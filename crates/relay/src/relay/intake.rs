@@ -1,5 +1,7 @@
 //! Turns replication frames into outstanding events, and passes each to the scheduler or the quarantine.
 
+use std::time::Duration;
+
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
 use crate::context::{Context, Notice, Now};
@@ -8,6 +10,9 @@ use crate::message::{AggregateKey, Message, Parts, Reason};
 use crate::outbox::RelationName;
 use crate::pgoutput::{Frame, Position};
 use crate::publish::{AckTarget, OutstandingEvent};
+
+/// A relay that reads older commits is behind. Above this lag, a survey finds a decision sooner than the stream does.
+const BEHIND_AFTER: Duration = Duration::from_secs(1);
 
 impl Relay {
     /// Handles one frame of the replication stream. After an error the caller must start a new session.
@@ -34,6 +39,11 @@ impl Relay {
                     self.reporter.on_reply_request(now.mono);
                 }
             }
+        }
+        if self.cx.buffer.events > 0
+            && (self.mapper.is_backfill() || now.since(self.transaction.committed_us) > BEHIND_AFTER)
+        {
+            self.quarantine.on_behind();
         }
         if !self.is_full() {
             self.cx.buffer.last_progress = now.mono;
@@ -150,6 +160,8 @@ impl Relay {
             event.replay = replay.id.filter(|_| !options.ignore_replay_ids);
             event.is_redirected = replay.is_redirected;
         }
+        event.is_erased =
+            self.quarantine.is_erased(aggregate.as_ref(), &event, self.transaction.committed_us);
         self.admit(aggregate, event, row.due_us);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
-pub(crate) const FAULTS: [&str; 48] = [
+pub(crate) const FAULTS: [&str; 49] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
@@ -19,6 +19,7 @@ pub(crate) const FAULTS: [&str; 48] = [
     "decision: row cancelled",
     "decision: row erased",
     "decision: row sent early",
+    "decision: unstored events erased",
     "decision: waits for the relay",
     "duplicate delivered",
     "keepalive inside a transaction",

@@ -41,6 +41,28 @@ impl Operator {
         table.decide(self.requests, action, key.as_slice(), key.is_none().then_some(at).as_slice(), wal);
     }
 
+    /// Erases a recent event or its aggregate, wherever the events are.
+    pub(crate) fn erase(
+        &mut self,
+        faults: &mut Faults,
+        oracle: &mut Oracle,
+        table: &mut Table,
+        wal: &mut Wal,
+    ) {
+        let event = wal.events().nth_back(faults.random.usize(..20));
+        let Some((_, event)) = event.filter(|_| !self.is_old) else { return };
+        faults.count("decision: unstored events erased");
+        self.requests += 1;
+        let selected = table.erase_unstored(self.requests, event, faults.random.bool(), wal);
+        oracle.erased(selected.iter().map(|(_, event)| *event));
+        let stored: Vec<_> =
+            selected.iter().map(|(at, _)| *at).filter(|at| table.rows.contains_key(at)).collect();
+        if !stored.is_empty() {
+            self.requests += 1;
+            table.decide(self.requests, Action::Erase, &[], &stored, wal);
+        }
+    }
+
     /// Replays a few events that are older than the slot, or cancels the last replay.
     pub(crate) fn replay(
         &mut self,

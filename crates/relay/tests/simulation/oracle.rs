@@ -38,7 +38,8 @@ pub(crate) struct Oracle {
 fn is_sendable(at: Position, table: &Table) -> bool {
     let has_sendable_state =
         |row: &Row| matches!(row.state, State::Released | State::Waiting | State::Scheduled);
-    table.rows.get(&at).is_none_or(has_sendable_state) || table.database.decisions.is_awaited(at)
+    let decisions = &table.database.decisions;
+    table.rows.get(&at).is_none_or(has_sendable_state) && !decisions.is_erased(at) || decisions.is_awaited(at)
 }
 
 impl Oracle {
@@ -73,6 +74,10 @@ impl Oracle {
     pub(crate) fn replay_cancelled(&mut self, replay: u32) {
         self.cancelled_replays.insert(replay, false);
         self.accepted.extend(self.replayed.iter().filter(|(_, id)| **id == replay).map(|(event, _)| *event));
+    }
+
+    pub(crate) fn erased(&mut self, events: impl Iterator<Item = Event>) {
+        self.accepted.extend(events.flat_map(|event| [event, Event { poison: false, ..event }]));
     }
 
     pub(crate) fn published(&mut self, window: &Window, table: &Table) {
@@ -146,7 +151,11 @@ impl Oracle {
     pub(crate) fn awaited(&self, messages: impl Iterator<Item = (WindowId, Position)>, table: &Table) {
         let ours = messages.filter(|(window, _)| self.windows_of_session.contains(window));
         for (_, at) in ours {
-            assert!(is_sendable(at, table), "{:?} is at the broker", table.rows[&at]);
+            assert!(
+                is_sendable(at, table),
+                "{at} is at the broker, and its row is {:?}",
+                table.rows.get(&at)
+            );
         }
     }
 

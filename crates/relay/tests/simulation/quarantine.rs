@@ -117,7 +117,10 @@ impl Quarantine {
             }
         }
         if let Task::Store(rows) = &task
-            && rows.iter().any(|row| self.table.rows[&row.position].state == State::Discarded)
+            && rows
+                .iter()
+                .filter_map(|row| self.table.rows.get(&row.position))
+                .any(|row| row.state == State::Discarded)
         {
             faults.count("decision: follower discarded");
         }

@@ -164,6 +164,7 @@ impl Table {
         TaskOutput::Opened {
             parked: parked.into_values().collect(),
             discarded: self.discarded_aggregates(slot).collect(),
+            erased: self.database.decisions.erasures_after(0),
             undelivered: self.rows.values().filter(|row| row.is_undelivered()).count() as u64,
             released: self.rows.values().any(|row| row.state == State::Released),
             page: page(self.live_rows().map(|(at, _)| *at).filter(|at| at.commit_lsn >= slot), positions),
@@ -176,6 +177,10 @@ impl Table {
             assert!(!row.deleted, "{row:?} was deleted too early");
             return false;
         }
+        assert!(
+            !self.database.decisions.is_erased(new_row.position),
+            "{new_row:?} is stored after its erasure"
+        );
         let message_id = new_row.draft.message_id.as_deref().expect("every event here has an id");
         let refused = new_row.draft.event_type.is_none();
         let row = Row {

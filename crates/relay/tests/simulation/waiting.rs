@@ -6,7 +6,7 @@ use postrider_relay::quarantine::task::{
     DueRow, RequestRow, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult, Unit,
     WaitingRow,
 };
-use postrider_relay::quarantine::{FailedRetry, Scope};
+use postrider_relay::quarantine::{AggregateHash, FailedRetry, Scope};
 use postrider_relay::{Lsn, Position, Reason};
 
 use crate::table::{State, Table, released};
@@ -24,12 +24,18 @@ impl Table {
         let (before, last_decision) = (self.counts(), self.database.decisions.last);
         let output = match task {
             Task::Store(rows) if !rows[0].is_waiting() => {
-                for row in rows {
+                let (omitted, rows) = self.database.decisions.omit_erased(rows);
+                for row in &rows {
                     self.store(row);
                 }
-                TaskOutput::Quarantined { released: self.follow_heads(rows) }
+                let released = self.follow_heads(&rows);
+                let keys = omitted.iter().filter_map(|row| row.aggregate.as_ref().map(AggregateHash::of));
+                TaskOutput::Quarantined {
+                    released,
+                    free: keys.filter(|key| self.head(*key).is_none()).collect(),
+                }
             }
-            Task::Store(rows) => self.store_waiting(rows),
+            Task::Store(rows) => self.store_waiting(&self.database.decisions.omit_erased(rows).1),
             Task::Read { units, rows, .. } => self.read(units, *rows),
             Task::ReadDue { after, .. } => self.read_due(*after),
             Task::Finish { delivered, failed, .. } => {

@@ -120,6 +120,15 @@ impl Wal {
         Some(Event { poison: false, ..*event })
     }
 
+    /// Every event that has been committed, in order.
+    pub(crate) fn events(&self) -> impl DoubleEndedIterator<Item = (Position, Event)> {
+        self.transactions.iter().flat_map(|Transaction { commit_lsn, rows, .. }| {
+            rows.iter().enumerate().filter_map(|(index, event)| {
+                Some((Position { commit_lsn: *commit_lsn, index: index.try_into().unwrap() }, (*event)?))
+            })
+        })
+    }
+
     /// The index of the first transaction that a new session receives.
     pub(crate) fn first_unreported(&self) -> usize {
         self.transactions.iter().take_while(|transaction| transaction.end_lsn <= self.reported).count()

@@ -86,7 +86,7 @@ impl World {
 
     fn step(&mut self) {
         self.now += Duration::from_micros(self.faults.random.u64(..2000));
-        match self.faults.random.u32(..1030) {
+        match self.faults.random.u32(..1036) {
             0..250 if self.workload.is_quiet && self.faults.random.u32(..8) > 0 => {}
             0..250 => self.write(),
             250..600 => self.stream(),
@@ -118,6 +118,14 @@ impl World {
             1020..1026 if !self.wal.covered => {}
             1020..1026 => {
                 self.operator.replay(
+                    &mut self.faults,
+                    &mut self.oracle,
+                    &mut self.quarantine.table,
+                    &mut self.wal,
+                );
+            }
+            1026..1032 => {
+                self.operator.erase(
                     &mut self.faults,
                     &mut self.oracle,
                     &mut self.quarantine.table,

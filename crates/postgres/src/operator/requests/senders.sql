@@ -1,4 +1,5 @@
--- The relays that may still be sending an event that was stopped by a request from the transaction that began at $1.
+-- Lists the relays that may still be sending an event that was stopped by a request from the transaction that began at $1.
+-- Schema: 9 and later
 select distinct r.slot
 from postrider.command c join postrider.relay r on r.slot = c.argument ->> 'slot'
 where c.requested_at = $1::timestamptz and c.verb in ('park', 'discard')

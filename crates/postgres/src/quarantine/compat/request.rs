@@ -51,7 +51,7 @@ where slot = $1 and state = {Released} and scope = 'key' and aggregate_key is no
 
 /// Those of the aggregates $2 that have no undelivered row of a later request.
 static NOT_SUPERSEDED: Sql = sql! {"
-select k from unnest($2) k left join lateral (
+select k as aggregate_key from unnest($2) k left join lateral (
   select true as found from postrider.quarantine
   where slot = $1 and aggregate_key = k and state in {UNDELIVERED} and scope = 'key' and {{superseded}}
   limit 1) later on true
@@ -59,7 +59,7 @@ where later.found is null"};
 
 /// Those of the aggregates $2 that have no released row. Rows after a request stay released, so the first does not tell.
 static NOT_RELEASED: Sql = sql! {"
-select k from unnest($2) k left join lateral (
+select k as aggregate_key from unnest($2) k left join lateral (
   select true as found from postrider.quarantine
   where slot = $1 and aggregate_key = k and state = {Released} and scope = 'key' limit 1) released on true
 where released.found is null"};

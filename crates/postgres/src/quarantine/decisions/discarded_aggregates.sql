@@ -14,5 +14,5 @@ candidates as (
   select aggregate_key, commit_lsn, index, true, null from postrider.quarantine
   where exists (select from keys) and slot = $1 and commit_lsn >= $2 and state = 'discarded'
     and ((aggregate_key, command_id) in (select key, id from keys)) is true)
-select distinct on (key) key, commit_lsn, index, max(source_end) over (partition by key) as source_end
+select distinct on (key) key as aggregate_key, commit_lsn, index, max(source_end) over (partition by key) as source_end
 from candidates order by key, is_row desc, commit_lsn, index

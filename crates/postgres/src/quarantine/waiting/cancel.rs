@@ -46,9 +46,9 @@ const BATCH: i64 = 5000;
 /// The number of the last of the next $3 cancellations after $2, and the number after which the next survey starts. A
 /// recent hole in the numbers may belong to an open transaction, so it is examined again unless the batch is full.
 const BATCH_END: &str = "
-select max(number), coalesce(
+select max(number) as last, coalesce(
   case when count(*) < $3 then min(previous) filter (where number > previous + 1 and at > now() - interval '1 min') end,
-  max(number))
+  max(number)) as next
 from (select number, at, lag(number, 1, $2) over (order by number) as previous
   from postrider.cancellation where number > $2 order by number limit $3) c";
 
@@ -62,7 +62,7 @@ impl Transaction<'_> {
     /// Applies the next cancellations after `number`, and returns the number after which to continue.
     pub(super) async fn cancel_after(&self, number: i64) -> Result<Option<i64>, Error> {
         let batch: [Parameter<'_>; 2] = [(&number, Type::INT8), (&BATCH, Type::INT8)];
-        let numbers = |row: &Row| Ok(row.try_get::<_, Option<i64>>(0)?.zip(row.try_get(1)?));
+        let numbers = |row: &Row| Ok(row.try_get::<_, Option<i64>>("last")?.zip(row.try_get("next")?));
         let Some((end, next)) = self.query(BATCH_END, &batch, numbers).await?.pop().flatten() else {
             return Ok(None);
         };

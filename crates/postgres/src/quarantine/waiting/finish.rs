@@ -21,19 +21,6 @@ cross join lateral (
   select ctid as place, state, scope, aggregate_key from postrider.quarantine
   where slot = $1 and commit_lsn = n.commit_lsn and index = n.index limit 1) q";
 
-/// Adds the counts $3 and $4 of the replays $2. Only the newest replays are kept.
-const ADD_PROGRESS: &str = "
-update postrider.relay set replays = (
-  select jsonb_object_agg(id, jsonb_build_object('done', done, 'unrouted', unrouted))
-  from (
-    select id, sum(done) as done, sum(unrouted) as unrouted
-    from (select * from unnest($2, $3, $4)
-          union all
-          select key::bigint, (value ->> 'done')::bigint, (value ->> 'unrouted')::bigint from jsonb_each(replays)
-         ) progress (id, done, unrouted)
-    group by id order by id desc limit 16) newest)
-where slot = $1";
-
 impl Transaction<'_> {
     pub(in crate::quarantine) async fn finish(
         &self,
@@ -54,8 +41,11 @@ impl Transaction<'_> {
                 column(|replay| replay.done.cast_signed()),
                 column(|replay| replay.unrouted.cast_signed()),
             ];
-            self.execute(ADD_PROGRESS, &columns.each_ref().map(|column| (column as _, Type::INT8_ARRAY)))
-                .await?;
+            self.execute(
+                include_str!("add_progress.sql"),
+                &columns.each_ref().map(|column| (column as _, Type::INT8_ARRAY)),
+            )
+            .await?;
         }
         Ok(())
     }

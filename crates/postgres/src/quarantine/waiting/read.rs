@@ -10,11 +10,11 @@ use tokio_postgres::types::Type;
 use super::CANCELLED;
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::quarantine::next_batch::{released, rows_statement};
+use crate::quarantine::retry::{released, rows_statement};
 use crate::quarantine::store::{time, unix_us};
-use crate::quarantine::{Parameter, Transaction};
-use crate::sql::position::{self, RowError, position};
-use crate::sql::state::RowState::{Cancelled, Scheduled, Waiting};
+use crate::quarantine::{Parameter, Transaction, row_position};
+use crate::sql::position::{self, RowError};
+use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::text::{Sql, sql};
 
 /// The first columns of each query that picks rows.
@@ -25,9 +25,9 @@ static AFTER: Sql = sql! {"
 from postrider.quarantine q
 where slot = $1 and state = {Scheduled} and (due_at, commit_lsn, index) > ($2, $3, $4)"};
 
-static MARK_CANCELLED: Sql = sql! {"
-update postrider.quarantine set state = {Cancelled}, changed_at = now()
-where slot = $1 and commit_lsn = $2 and index = $3"};
+const MARK_CANCELLED: &str = "
+update postrider.quarantine set state = 'cancelled', changed_at = now()
+where slot = $1 and commit_lsn = $2 and index = $3";
 
 /// A row that may be read.
 struct Candidate {
@@ -75,7 +75,7 @@ impl Transaction<'_> {
         ];
         loop {
             let mut found =
-                self.query(&statement, &parameters, |row| candidate(row, row.try_get(4)?)).await?;
+                self.query(&statement, &parameters, |row| candidate(row, row.try_get("at")?)).await?;
             found.sort_by_key(|row| (row.order, row.position));
             let (taken, left) = found.split_at(fitting(&found, bytes));
             let read = match taken.last().filter(|_| !left.is_empty()) {
@@ -104,16 +104,18 @@ impl Transaction<'_> {
             return Ok(TaskOutput::Due { rows: Vec::new(), last: None, wait: None });
         }
         let (order, rows) = ("order by due_at, commit_lsn, index", limit(rows));
-        let due =
-            format!("select {PICKED}, {CANCELLED}, due_at {AFTER} and due_at <= now() {order} limit {rows}");
-        let decode = |row: &Row| candidate(row, unix_us(row.try_get(4)?));
+        let due = format!(
+            "select {PICKED}, {CANCELLED} as cancelled, due_at {AFTER} and due_at <= now() {order} limit {rows}"
+        );
+        let decode = |row: &Row| candidate(row, unix_us(row.try_get("due_at")?));
         let found = self.query_after(&due, after, decode).await?;
         let taken = &found[..fitting(&found, bytes)];
         let last = taken.last().map(|row| DueRow { due_us: row.order, position: row.position });
         let next = format!(
-            "select extract(epoch from due_at - clock_timestamp())::float8 {AFTER} and due_at < 'infinity' {order} limit 1"
+            "select extract(epoch from due_at - clock_timestamp())::float8 as seconds {AFTER} and due_at < 'infinity' {order} limit 1"
         );
-        let seconds = |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get(0)?).unwrap_or_default());
+        let seconds =
+            |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get("seconds")?).unwrap_or_default());
         let wait = self.query_after(&next, last.or(after), seconds).await?.pop();
         Ok(TaskOutput::Due { rows: self.fetch(taken).await?, last, wait })
     }
@@ -142,7 +144,7 @@ impl Transaction<'_> {
         let positions = |is_cancelled: bool| -> Vec<_> {
             rows.iter().filter(|row| row.is_cancelled == is_cancelled).map(|row| row.position).collect()
         };
-        let cancelled = self.for_each(&MARK_CANCELLED, &positions(true), &[]).await?;
+        let cancelled = self.for_each(MARK_CANCELLED, &positions(true), &[]).await?;
         self.count(RowCounts { scheduled: -cancelled.cast_signed(), ..RowCounts::default() });
         let (lsns, indexes) = position::of_all(&positions(false));
         if lsns.is_empty() {
@@ -163,8 +165,8 @@ fn limit(rows: usize) -> i64 {
 }
 
 fn candidate(row: &Row, order: i64) -> Result<Candidate, RowError> {
-    let size = usize::try_from(row.try_get::<_, i64>(2)?)?;
-    Ok(Candidate { position: position(row, 0)?, size, is_cancelled: row.try_get(3)?, order })
+    let size = usize::try_from(row.try_get::<_, i64>("size")?)?;
+    Ok(Candidate { position: row_position(row)?, size, is_cancelled: row.try_get("cancelled")?, order })
 }
 
 /// How many of the rows fit into `bytes`. The first one always does.

@@ -11,28 +11,27 @@ use super::{COUNTS, SIZE, counts};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::quarantine::store::unix_us;
-use crate::quarantine::{Parameter, Transaction, key};
-use crate::sql::position::{self, RowError, position};
+use crate::quarantine::{Parameter, Transaction, key, row_position};
+use crate::sql::position;
 use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
-use crate::sql::text::{Sql, sql};
 
 /// Each aggregate with waiting rows, their first position and their number.
-static AGGREGATES: Sql = sql! {"
+const AGGREGATES: &str = "
 select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
   count(*) over (partition by aggregate_key order by commit_lsn, index
-    rows between unbounded preceding and unbounded following)
-from postrider.quarantine where slot = $1 and state = {Waiting} and aggregate_key is not null
-order by aggregate_key, commit_lsn, index"};
+rows between unbounded preceding and unbounded following) as rows
+from postrider.quarantine where slot = $1 and state = 'waiting' and aggregate_key is not null
+order by aggregate_key, commit_lsn, index";
 
 /// The first waiting row from the position ($2, $3) on.
-static OLDEST: Sql = sql! {"
+const OLDEST: &str = "
 select commit_lsn, index, committed_at from postrider.quarantine
-where slot = $1 and (commit_lsn, index) >= ($2, $3) and state = {Waiting} order by commit_lsn, index limit 1"};
+where slot = $1 and (commit_lsn, index) >= ($2, $3) and state = 'waiting' order by commit_lsn, index limit 1";
 
-static LATENESS: Sql = sql! {"
-select extract(epoch from now() - due_at)::float8 from postrider.quarantine
-where slot = $1 and state = {Scheduled} and due_at <= now() order by due_at limit 1"};
+const LATENESS: &str = "
+select extract(epoch from now() - due_at)::float8 as seconds from postrider.quarantine
+where slot = $1 and state = 'scheduled' and due_at <= now() order by due_at limit 1";
 
 /// Locking a row assigns a transaction id.
 const HAS_LOCK: &str = "select where pg_current_xact_id_if_assigned() is not null";
@@ -40,19 +39,6 @@ const HAS_LOCK: &str = "select where pg_current_xact_id_if_assigned() is not nul
 /// Earlier releases granted the relay no privilege on that table.
 const MAY_READ_REQUESTS: &str =
     "select where has_table_privilege(to_regclass('postrider.command'), 'select')";
-
-/// The requests that cancel replays. Unless $2 is null, also up to 100 unapplied requests whose rows were chosen at or after the
-/// slot's position $3, and whose ids are not in $2.
-const REQUESTS: &str = "
-select id, verb, argument::text, requested_by from postrider.command
-where verb = 'cancel_replay' and argument ->> 'slot' = $1
-union all
-(select id, verb, argument::text, requested_by from postrider.command
- where $2 is not null and verb in ('retry', 'park', 'discard') and argument ->> 'slot' = $1 and id <> all ($2)
-   and not argument ? 'applied'
-   and case when argument ->> 'before' ~ '^[0-9A-F]{1,8}/[0-9A-F]{1,8}$' then (argument ->> 'before')::pg_lsn >= $3 end
- order by id limit 100)
-order by id";
 
 impl Transaction<'_> {
     pub(in crate::quarantine) async fn survey(&self, survey: &Survey) -> Result<SurveyResult, Error> {
@@ -74,12 +60,12 @@ impl Transaction<'_> {
         if survey.aggregates {
             let aggregate = |row: &Row| {
                 Ok((
-                    key(row, 0)?,
-                    position(row, 1)?,
-                    row.try_get::<_, i64>(3)?.try_into().unwrap_or(u32::MAX),
+                    key(row)?,
+                    row_position(row)?,
+                    row.try_get::<_, i64>("rows")?.try_into().unwrap_or(u32::MAX),
                 ))
             };
-            result.aggregates = self.query(&AGGREGATES, &[], aggregate).await?;
+            result.aggregates = self.query(AGGREGATES, &[], aggregate).await?;
         }
         if survey.counts {
             let rows = "from postrider.quarantine where slot = $1 and state";
@@ -93,15 +79,16 @@ impl Transaction<'_> {
         if let Some(from) = first.or(survey.oldest_from) {
             result.oldest = self.oldest(from).await?;
         }
-        let seconds = |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get(0)?).unwrap_or_default());
-        result.lateness = self.query(&LATENESS, &[], seconds).await?.pop().unwrap_or_default();
+        let seconds =
+            |row: &Row| Ok(Duration::try_from_secs_f64(row.try_get("seconds")?).unwrap_or_default());
+        result.lateness = self.query(LATENESS, &[], seconds).await?.pop().unwrap_or_default();
         Ok(result)
     }
 
     async fn oldest(&self, from: Position) -> Result<Option<(Position, i64)>, Error> {
         let (lsn, index) = position::of(from);
-        let decode = |row: &Row| Ok((position(row, 0)?, unix_us(row.try_get(2)?)));
-        Ok(self.query(&OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
+        let decode = |row: &Row| Ok((row_position(row)?, unix_us(row.try_get("committed_at")?)));
+        Ok(self.query(OLDEST, &[(&lsn, Type::PG_LSN), (&index, Type::INT8)], decode).await?.pop())
     }
 
     pub(in crate::quarantine) async fn may_read_requests(&self) -> Result<bool, Error> {
@@ -112,21 +99,19 @@ impl Transaction<'_> {
         if !self.may_read_requests().await? {
             return Ok(Vec::new());
         }
-        let parameters: [Parameter<'_>; 2] =
-            [(&survey.requests_except, Type::INT8_ARRAY), (&PgLsn::from(self.confirmed.0), Type::PG_LSN)];
-        let mut requests = self.query(REQUESTS, &parameters, request_row).await?;
-        if let Some(id) = survey.decisions_after {
-            requests.extend(self.decisions_after(id).await?);
-        }
-        Ok(requests)
+        let parameters: [Parameter<'_>; 3] = [
+            (&survey.requests_except, Type::INT8_ARRAY),
+            (&PgLsn::from(self.confirmed.0), Type::PG_LSN),
+            (&survey.decisions_after, Type::INT8),
+        ];
+        let request = |row: &Row| {
+            Ok(RequestRow {
+                id: row.try_get("id")?,
+                verb: row.try_get("verb")?,
+                argument: row.try_get("argument")?,
+                by: row.try_get("requested_by")?,
+            })
+        };
+        self.query(include_str!("requests.sql"), &parameters, request).await
     }
-}
-
-pub(in crate::quarantine) fn request_row(row: &Row) -> Result<RequestRow, RowError> {
-    Ok(RequestRow {
-        id: row.try_get("id")?,
-        verb: row.try_get("verb")?,
-        argument: row.try_get("argument")?,
-        by: row.try_get("requested_by")?,
-    })
 }

@@ -2,7 +2,8 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use testenv::eventually;
+use testenv::consumer::{Queue, QueueKind};
+use testenv::{Scope, eventually};
 
 use super::{emit, operator, wait_found};
 use crate::support::{LIMIT, MARKER, TestEnv, expect};
@@ -31,7 +32,10 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
         &expect(&operator, "erase --aggregate order/ada --yes --wait 3m --json", 0).await?.0,
     )?;
     let rows = json!({"postrider.outbox": 4, "public.archive": 4, "postrider.quarantine": 3});
-    assert_eq!(result, json!({"erased": true, "rows": rows, "discarded": 2, "behind": []}));
+    assert_eq!(
+        result,
+        json!({"erased": true, "rows": rows, "discarded": 2, "delivered": 0, "behind": [], "copies": []})
+    );
     let traces = format!(
         "select string_agg(distinct case when t like '%bob%' then 'bob' else t end, ' ') from (
            select o::text from postrider.outbox o union all select a::text from archive a
@@ -45,10 +49,43 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
     assert_eq!(env.next_message().await?.message_id(), next);
     relay.wait_metric("postrider_quarantine_events", &[], 1.0).await?;
     relay.expect_drain().await?;
+    // A relay of release 0.3 leaves this column empty, and would send the event.
+    env.execute("update postrider.relay set decisions_seen = null").await?;
     emit(&env, "ada", "paid", "").await?;
     let (_, stderr) = expect(&operator, "erase --aggregate order/ada --yes --wait 1", 1).await?;
     assert!(stderr.contains("has not caught up"), "{stderr}");
     Ok(())
+}
+
+#[tokio::test]
+async fn an_erasure_applies_to_an_interrupted_backfill() -> Result<()> {
+    let mut env = TestEnv::uninitialized(Scope::shared("erase backfill").await?).await?;
+    env.admin = env.admin.clone().set("outbox.table", "public.outbox");
+    env.execute(
+        "create table public.outbox (id bigint, aggregate_type text, aggregate_id text, event_type text, payload text);
+         insert into public.outbox values (1, 'order', 'ada', 'placed', ''), (2, 'order', 'bob', 'placed', '')",
+    )
+    .await?;
+    env.queue.unbind(env.name(), "#").await?;
+    let rejects = [
+        ("x-max-length", testenv::consumer::Value::Long(0)),
+        ("x-overflow", testenv::consumer::Value::Text("reject-publish".into())),
+    ];
+    let full =
+        Queue::declare(env.queue.url(), &env.scope.named("full"), QueueKind::Classic, &rejects).await?;
+    full.bind(env.name(), "#").await?;
+    let mut backfill = env.admin.start(&["init", "--existing", "publish"])?;
+    backfill.wait_log("RabbitMQ refuses events of this route", LIMIT).await?;
+    backfill.kill().await?;
+    env.wait_slot_free().await?;
+
+    let (_, stderr) = expect(&env.admin, "erase --aggregate order/ada --yes --wait 1", 0).await?;
+    assert!(stderr.contains("deletes its copies"), "{stderr}");
+    full.delete().await?;
+    env.queue.bind(env.name(), "#").await?;
+    expect(&env.admin, "init --existing publish", 0).await?;
+    assert_eq!(env.next_message().await?.message_id(), "2");
+    env.expect_empty_queue().await
 }
 
 #[tokio::test]

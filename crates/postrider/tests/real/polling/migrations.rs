@@ -24,6 +24,23 @@ async fn recovered_events_are_placed_between_pending_ones() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_erasure_holds_after_a_recovery_has_renumbered_its_event() -> Result<()> {
+    let env = TestEnv::polling("erase renumbered").await?;
+    env.execute("alter table postrider.outbox disable trigger user").await?;
+    let missed = env.write_event().await?;
+    expect(&env.admin, "init", 0).await?;
+    env.execute("select postrider.emit('customer', 'ada', 'joined', '{}')").await?;
+    let (_, stderr) = expect(&env.admin, "erase --aggregate customer/ada --yes --wait 1", 0).await?;
+    assert!(stderr.contains("deletes its copies"), "{stderr}");
+    expect(&env.admin, "recover", 0).await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    assert_eq!(env.next_message().await?.message_id(), missed);
+    env.expect_empty_queue().await
+}
+
+#[tokio::test]
 async fn a_table_swap_with_its_trigger_opens_no_gap() -> Result<()> {
     let env = TestEnv::polling("swap").await?;
     env.execute(&event("a", 1, "null")).await?;

@@ -4,6 +4,7 @@ mod blocked;
 mod decisions;
 mod edited_rows;
 mod end_to_end;
+mod erasures;
 mod fired_timers;
 mod list_and_show;
 mod operator;

@@ -25,7 +25,7 @@ impl Quarantine {
         if self.index.was_stored(event.position) {
             cx.telemetry.counters.stored_before += 1;
             event.complete(cx);
-        } else if cx.replays.is_cancelled(event.replay) {
+        } else if event.is_dropped(cx) {
             event.complete(cx);
         } else if let Some(due_us) = due_us {
             self.waiting.schedule(aggregate, event, due_us);
@@ -50,7 +50,7 @@ impl Quarantine {
     ) {
         scheduler.update_hold(cx);
         while let Some((id, head)) = scheduler.next_undeliverable() {
-            if cx.replays.is_cancelled(head.replay) {
+            if head.is_dropped(cx) {
                 let (_, head) = scheduler.take_head(id);
                 self.on_rows_delivered(now, head.retried_row().into_iter().collect());
                 head.complete(cx);

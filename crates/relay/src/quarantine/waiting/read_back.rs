@@ -97,7 +97,7 @@ impl WaitingRows {
         let (read, unread) = units.split_at(count);
         unread.iter().rev().for_each(|(unit, _)| self.turns.push_front(*unit));
         let found = self.load(cx, scheduler, now, rows);
-        // A scheduled row is missing if it was cancelled. Spilled rows are missing only if someone deleted them.
+        // A scheduled row is missing if it was cancelled. Spilled rows are missing if they were erased or deleted.
         for (unit, _) in read.iter().filter(|(unit, _)| !found.contains(unit)) {
             self.turns.settle(*unit);
             self.partly_delivered.remove(unit);

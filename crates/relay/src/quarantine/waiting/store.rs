@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::{SpilledAggregate, WaitingRows};
 use crate::context::Context;
 use crate::message::{AggregateHash, AggregateKey, Reason};
+use crate::outbox::Erasures;
 use crate::publish::OutstandingEvent;
 use crate::quarantine::row::{NewRow, Scope};
 use crate::quarantine::task::{DueRow, RowCause, RowToStore, Task, Unit};
@@ -97,6 +98,13 @@ impl WaitingRows {
             cause,
             due_us: None,
         });
+    }
+
+    /// Marks the unstored events that `erasure` selects.
+    pub(in crate::quarantine) fn erase(&mut self, erasure: &Erasures) {
+        for row in self.unstored.iter_mut().chain(&mut self.unstored_exempt) {
+            row.event.erase(row.aggregate.as_ref(), erasure);
+        }
     }
 
     /// Removes and returns, in order, the unstored events of the aggregates that `is_wanted` accepts. None of
@@ -218,5 +226,5 @@ fn row_to_store(EventToStore { event, aggregate, key, cause, due_us }: &mut Even
         committed_us: event.committed_us,
         draft: event.take_stored(),
     };
-    RowToStore { row, cause: Some(*cause), due_us: *due_us, replay: event.replay }
+    RowToStore { row, cause: Some(*cause), due_us: *due_us, replay: event.replay, is_erased: event.is_erased }
 }

@@ -1,6 +1,6 @@
 //! Asks the database once a second for what the stream does not tell, or tells too late: the age of the waiting rows,
-//! cancellations, decisions, and the requests that are stuck behind a full buffer. An idle relay without stored events
-//! asks nothing.
+//! cancellations, decisions, and the requests that are stuck behind a full buffer. A relay without stored events asks
+//! nothing while it keeps up with the stream.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -74,6 +74,11 @@ impl WaitingRows {
     /// Notes that reading is paused, so that operators' requests may be waiting in the stream.
     pub(in crate::quarantine) fn on_paused(&mut self, now: Duration) {
         self.survey.paused_since.get_or_insert(now);
+    }
+
+    /// Notes that the stream would bring a decision late, so that surveys have to look for one.
+    pub(in crate::quarantine) fn on_behind(&mut self) {
+        self.survey.is_requested = true;
     }
 
     /// Notes that the stream had a request that starts or cancels replays. The survey reads cancellations from the table.

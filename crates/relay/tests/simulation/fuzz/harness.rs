@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use postrider_relay::internal::{EventRow, Item};
 use postrider_relay::quarantine::PositionPage;
-use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
+use postrider_relay::quarantine::task::{Erasures, RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
     Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Mapper, MappingSettings, Message, Now, Options, Output,
     Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
@@ -292,13 +292,14 @@ fn task_result(task: &Task) -> TaskResult {
         Task::Open { .. } => TaskOutput::Opened {
             parked: Vec::new(),
             discarded: Vec::new(),
+            erased: Erasures::default(),
             undelivered: 0,
             released: false,
             page,
         },
         Task::Positions { .. } => TaskOutput::Positions(page),
         Task::Store(rows) if rows[0].is_waiting() => TaskOutput::Stored { now_us: EPOCH_US },
-        Task::Store(_) => TaskOutput::Quarantined { released: Vec::new() },
+        Task::Store(_) => TaskOutput::Quarantined { released: Vec::new(), free: Vec::new() },
         Task::Request { .. } | Task::AutoRetry | Task::Delivered(_) => {
             TaskOutput::Changed { rows: 0, aggregates: Vec::new() }
         }

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use std::ops::Range;
 
 use postrider_relay::quarantine::AggregateHash;
-use postrider_relay::quarantine::task::{Refresh, RequestRow, RowCause, RowToStore, TaskOutput};
-use postrider_relay::{Lsn, Position};
+use postrider_relay::quarantine::task::{Erasures, Refresh, RequestRow, RowCause, RowToStore, TaskOutput};
+use postrider_relay::{AggregateKey, Lsn, Position};
 
 use super::{Row, State, Table};
-use crate::wal::{Command, Wal};
+use crate::wal::{Command, Event, Wal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
@@ -48,6 +48,10 @@ pub(crate) struct Decisions {
     pub(crate) awaited: BTreeMap<i64, Vec<Position>>,
     /// Each aggregate that was discarded as a whole, the end of the WAL at that time, and the decision.
     discarded: Vec<(AggregateHash, Lsn, i64)>,
+    /// The member `erasure` of each request that has one.
+    erasures: BTreeMap<i64, String>,
+    /// The events that those have selected.
+    erased: BTreeSet<Position>,
 }
 
 impl Decisions {
@@ -57,10 +61,31 @@ impl Decisions {
         self.awaited.clear();
     }
 
+    pub(crate) fn is_erased(&self, event: Position) -> bool {
+        self.erased.contains(&event)
+    }
+
+    pub(crate) fn erasures_after(&self, id: i64) -> Erasures {
+        Erasures::parse(&self.erasures.range(id + 1..).map(|(_, text)| text.clone()).collect::<Vec<_>>())
+    }
+
+    /// Returns the rows that a task omits, and those that it stores.
+    pub(crate) fn omit_erased(&self, rows: &[RowToStore]) -> (Vec<RowToStore>, Vec<RowToStore>) {
+        let unseen = self.erasures_after(self.seen);
+        rows.iter().cloned().partition(|row| row.is_omitted(&unseen))
+    }
+
     /// Whether the command that stopped this row has yet to report its result.
     pub(crate) fn is_awaited(&self, row: Position) -> bool {
         self.awaited.values().any(|rows| rows.contains(&row))
     }
+}
+
+fn hex(key: &AggregateHash) -> String {
+    key.0.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").unwrap();
+        text
+    })
 }
 
 impl Table {
@@ -88,12 +113,6 @@ impl Table {
             (row.state, row.decision) = (new_state, Some(number));
             changed.push(*at);
         }
-        let hex = |key: &AggregateHash| {
-            key.0.iter().fold(String::new(), |mut text, byte| {
-                write!(text, "{byte:02x}").unwrap();
-                text
-            })
-        };
         let argument = format!(
             r#"{{"slot": "postrider", "applied": {}, "aggregates": {:?}, "positions": {:?}}}"#,
             changed.len(),
@@ -106,15 +125,43 @@ impl Table {
         if action == Action::Discard {
             decisions.discarded.extend(keys.iter().map(|key| (*key, Lsn(wal.end), number)));
         }
-        decisions.last = number;
-        let by = "operator".to_owned();
-        decisions.requests.push(RequestRow {
-            id: number,
-            verb: verb.to_owned(),
-            argument: argument.clone(),
-            by,
-        });
-        wal.commit_with(Vec::new(), Some(Command { id, verb, argument }));
+        self.announce(Command { id, verb, argument }, wal);
+    }
+
+    /// Commits the erasure of one event or of its whole aggregate, and returns the events that it selects.
+    pub(crate) fn erase_unstored(
+        &mut self,
+        id: u32,
+        event: Event,
+        is_whole: bool,
+        wal: &mut Wal,
+    ) -> Vec<(Position, Event)> {
+        let selection = if is_whole {
+            let key = AggregateHash::of(&AggregateKey::new("order", &event.aggregate.to_string()));
+            format!(r#""ids": [], "aggregates": ["{}"]"#, hex(&key))
+        } else {
+            format!(r#""ids": ["{}:{}"], "aggregates": []"#, event.aggregate, event.seq)
+        };
+        let erasure = format!(r#"{{{selection}, "before": "{}"}}"#, Lsn(wal.end));
+        let is_selected =
+            |other: &Event| other.aggregate == event.aggregate && (is_whole || other.seq == event.seq);
+        let selected: Vec<_> = wal.events().filter(|(_, other)| is_selected(other)).collect();
+        let decisions = &mut self.database.decisions;
+        decisions.erased.extend(selected.iter().map(|(at, _)| *at));
+        let unstored = selected.iter().map(|(at, _)| *at).filter(|at| !self.rows.contains_key(at));
+        decisions.awaited.insert(id.into(), unstored.collect());
+        let argument = format!(r#"{{"slot": "postrider", "applied": 0, "erasure": {erasure}}}"#);
+        decisions.erasures.insert(id.into(), erasure);
+        self.announce(Command { id, verb: "discard", argument }, wal);
+        selected
+    }
+
+    fn announce(&mut self, command: Command, wal: &mut Wal) {
+        let (decisions, id) = (&mut self.database.decisions, command.id.into());
+        let (verb, argument, by) = (command.verb.to_owned(), command.argument.clone(), "operator".to_owned());
+        decisions.last = id;
+        decisions.requests.push(RequestRow { id, verb, argument, by });
+        wal.commit_with(Vec::new(), Some(command));
     }
 
     pub(crate) fn refresh(&mut self, refresh: &Refresh) -> TaskOutput {
@@ -129,7 +176,7 @@ impl Table {
         TaskOutput::Refreshed(keys.into_iter().map(|key| (key, is_released(key))).collect())
     }
 
-    fn head(&self, key: AggregateHash) -> Option<(Position, State)> {
+    pub(crate) fn head(&self, key: AggregateHash) -> Option<(Position, State)> {
         let head = self.rows.iter().find(|(_, row)| row.is_undelivered() && row.order_key() == Some(key));
         head.map(|(at, row)| (*at, row.state))
     }

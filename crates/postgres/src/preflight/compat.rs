@@ -42,7 +42,7 @@ update postrider.quarantine q set state = {Discarded}, command_lsn = null, comma
 from named n where q.ctid = n.place"};
 
 /// No relay may be streaming from the slot, and its rows must still have the positions that the requests name.
-pub(crate) async fn execute(admin: &Admin, slot: &str) -> Result<(), Error> {
+pub(crate) async fn execute_lost_discards(admin: &Admin, slot: &str) -> Result<(), Error> {
     if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
         return Ok(());
     }

@@ -1,6 +1,6 @@
 -- The first undelivered row of each aggregate in $2, and of the aggregates of the rows at the positions ($3, $4).
 -- Its columns are null if the aggregate has none. $1 is the slot.
-select k.key, head.commit_lsn, head.index, head.state
+select k.key as aggregate_key, head.commit_lsn, head.index, head.state
 from (
   select unnest($2::bytea[]) as key
   union

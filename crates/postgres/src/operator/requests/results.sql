@@ -1,0 +1,33 @@
+-- Groups the rows that the requests $2 of the slot $1 name by their result. Rows of an aggregate count only up to the
+-- position $3, at which the rows were selected. Finished rows are included only if $4 is true, because finding them scans the
+-- table. Each group lists the positions of its first $5 rows.
+--
+-- The lateral subqueries force index lookups even if the table has no statistics yet.
+with asked as materialized (select argument, requested_at from postrider.command where id = any ($2::bigint[])),
+keys as materialized (
+  select distinct decode(k, 'hex') as key from asked, jsonb_array_elements_text(argument -> 'aggregates') k),
+places as materialized (
+  select distinct substring(p from '^(.*)/')::pg_lsn as commit_lsn, split_part(p, '/', 3)::bigint as index
+  from asked, jsonb_array_elements_text(argument -> 'positions') p),
+named as (
+  select q.* from keys k, lateral (
+    select commit_lsn, index, state, reason, command_id from postrider.quarantine
+    where slot = $1 and aggregate_key = k.key and state in ('parked', 'released') and scope = 'key' and commit_lsn <= $3::pg_lsn
+    offset 0) q
+  union all
+  select q.* from places p, lateral (
+    select commit_lsn, index, state, reason, command_id from postrider.quarantine
+    where slot = $1 and commit_lsn = p.commit_lsn and index = p.index and state in ('parked', 'released', 'scheduled')
+    offset 0) q
+  union all
+  -- These were delivered or discarded after the request was made, by any request.
+  select commit_lsn, index, state, reason, command_id from postrider.quarantine
+  where $4::boolean and slot = $1 and state in ('delivered', 'discarded', 'cancelled')
+    and changed_at >= (select min(requested_at) from asked)
+    and (command_id = any ($2)
+      or ((commit_lsn, index) in (select * from places)) is true
+      or scope = 'key' and commit_lsn <= $3 and (aggregate_key in (select key from keys)) is true))
+select state, (command_id = any ($2)) is true as ours, case when state = 'parked' then reason end as reason, count(*) as events,
+  (array_agg(commit_lsn order by commit_lsn, index) filter (where $5::integer > 0))[:$5] as commit_lsns,
+  (array_agg(index order by commit_lsn, index) filter (where $5 > 0))[:$5] as indexes
+from named group by 1, 2, 3 order by 1, 2, 3
