@@ -103,7 +103,7 @@ create table if not exists postrider.relay (
     gap_to            xid8,                 -- have been delivered (`postrider recover`)
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
-    replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N}}
+    replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N, "handled": N}}
     skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
     resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill

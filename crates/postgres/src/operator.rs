@@ -32,8 +32,8 @@ pub use quarantine_view::{
     parked_events, parked_message, parked_positions, parked_totals, scheduled_positions, undelivered,
 };
 pub use replay::control::{
-    cancel_replay, finish_replay, has_active_relay, has_waiting_replay_rows, replay_progress, start_replay,
-    unsent_replay_rows,
+    cancel_replay, finish_replay, has_active_relay, has_handled_replay, has_waiting_replay_rows,
+    replay_progress, start_replay, unsent_replay_rows,
 };
 pub(crate) use replay::{filter_replay, plan_replay, replay, replays_parked};
 pub use replay::{parked_replay_rows, plan_replay_of, submit_replay_rows};

@@ -47,7 +47,7 @@ struct ResultJson {
     asked: u64,
     /// The position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
-    /// Whether the relay has passed `end_lsn`, so that it has handled every event. Null with `--no-wait`.
+    /// Whether the relay has handled every event. Null with `--no-wait`.
     settled: Option<bool>,
     /// The number of events that were quarantined. Null with `--no-wait`.
     parked: Option<u64>,

@@ -1,7 +1,8 @@
 //! Counts the outcomes of replayed events, and knows which replays are cancelled.
 //!
 //! The `replay` command reads the counts from the database. A replayed event holds the slot back until its count is
-//! committed, so the counts are complete once the slot has passed the replay.
+//! committed, so the counts are complete once the slot has passed the replay. An unrelated event can hold the slot back, so
+//! they are also complete once the relay has handled every event.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,12 +18,17 @@ pub struct ReplayProgress {
     pub done: u64,
     /// Events for which no queue was bound.
     pub unrouted: u64,
+    /// Events that this session has read from the stream and has delivered, dropped or stored. Unlike the other counts, this is
+    /// a total, so a repeated task or a restart cannot make it too high.
+    pub handled: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Replays {
     /// The replayed events in the buffer.
     buffered: usize,
+    /// [`ReplayProgress::handled`] for each replay.
+    handled: BTreeMap<i64, u64>,
     progress: BTreeMap<i64, ReplayProgress>,
     acks: Vec<PendingAck>,
     cancelled: Vec<RangeInclusive<i64>>,
@@ -33,8 +39,12 @@ impl Replays {
         self.buffered += 1;
     }
 
-    pub(crate) fn on_unbuffered(&mut self) {
+    pub(crate) fn on_unbuffered(&mut self, id: i64) {
         self.buffered -= 1;
+        let handled = self.handled.entry(id).or_default();
+        *handled += 1;
+        let handled = *handled;
+        self.entry(id).handled = handled;
     }
 
     /// Whether a replayed event is in the buffer.

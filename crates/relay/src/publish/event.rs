@@ -238,7 +238,7 @@ impl OutstandingEvent {
         match (self.target, self.replay) {
             (AckTarget::Slot(ack), None) => cx.acks.complete(ack),
             (AckTarget::Slot(ack), Some(replay)) => {
-                cx.replays.on_unbuffered();
+                cx.replays.on_unbuffered(replay);
                 cx.replays.count_done(replay, Some(ack));
             }
             (AckTarget::Canary, _) => {}

@@ -98,6 +98,20 @@ pub async fn replay_progress(admin: &Admin, slot: &str, id: i64) -> Result<(u64,
     }))
 }
 
+/// Whether the relay has delivered, dropped or stored this number of the replay's events. A relay before release 0.4 does
+/// not tell.
+pub async fn has_handled_replay(admin: &Admin, slot: &str, id: i64, events: u64) -> Result<bool, Error> {
+    let statement = "select from postrider.relay where slot = $1 and (replays #>> array[$2, 'handled'])::bigint >= $3::bigint";
+    admin
+        .exists(
+            "follow the replay",
+            Operation::Operate,
+            statement,
+            &[slot, &id.to_string(), &events.to_string()],
+        )
+        .await
+}
+
 /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, follow a retrying
 /// event of their aggregate, or are scheduled and already due.
 pub async fn has_waiting_replay_rows(admin: &Admin, slot: &str, id: i64) -> Result<bool, Error> {

@@ -40,6 +40,7 @@ impl Transaction<'_> {
                 column(|replay| replay.id),
                 column(|replay| replay.done.cast_signed()),
                 column(|replay| replay.unrouted.cast_signed()),
+                column(|replay| replay.handled.cast_signed()),
             ];
             self.execute(
                 include_str!("add_progress.sql"),

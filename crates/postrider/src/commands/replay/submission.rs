@@ -96,9 +96,9 @@ impl<'a> Submission<'a> {
             if events > 0 {
                 let rows: Vec<_> = page.drain(..events).collect();
                 self.asked +=
-                    operator::submit_replay_rows(&self.admin, self.target, plan, &rows, to, self.id).await?;
+                    operator::submit_replay_rows(self.admin, self.target, plan, &rows, to, self.id).await?;
                 self.rows += events;
-                self.end = preflight::source_end(&self.admin, self.target.slot()).await?;
+                self.end = preflight::source_end(self.admin, self.target.slot()).await?;
                 let bytes = sizes.drain(..events).sum();
                 self.window.push(Batch { events, bytes, submitted: self.asked, end: self.end });
                 self.last_progress = Instant::now();
@@ -113,17 +113,19 @@ impl<'a> Submission<'a> {
         Ok(None)
     }
 
-    /// Waits until the relay has passed all requests and has none of their events left to send.
+    /// Waits until the relay has read all requests and has none of their events left to send.
     pub(super) async fn settle(&mut self) -> anyhow::Result<Option<Interruption>> {
         let mut progress = Progress::begin("events sent", self.asked);
         loop {
-            let is_settled = self.confirmed >= self.end
-                && match self.id {
-                    Some(id) => {
-                        !operator::has_waiting_replay_rows(&self.admin, self.target.slot(), id).await?
-                    }
-                    None => true,
-                };
+            let (slot, is_passed) = (self.target.slot(), self.confirmed >= self.end);
+            let is_settled = match self.id {
+                // An unrelated event can keep the position from passing the requests.
+                Some(id) => {
+                    (is_passed || operator::has_handled_replay(self.admin, slot, id, self.asked).await?)
+                        && !operator::has_waiting_replay_rows(self.admin, slot, id).await?
+                }
+                None => is_passed,
+            };
             // This also reads the final counts.
             match self.poll(if is_settled { Duration::ZERO } else { 4 * POLL_INTERVAL }).await? {
                 None | Some(Interruption::Stalled) if is_settled => break,
@@ -133,9 +135,9 @@ impl<'a> Submission<'a> {
         }
         if let Some(id) = self.id {
             (self.scheduled, self.dropped) =
-                operator::unsent_replay_rows(&self.admin, self.target.slot(), id).await?;
+                operator::unsent_replay_rows(self.admin, self.target.slot(), id).await?;
             if self.scheduled == 0 {
-                operator::finish_replay(&self.admin, id).await?;
+                operator::finish_replay(self.admin, id).await?;
             }
         }
         Ok(None)
@@ -146,13 +148,13 @@ impl<'a> Submission<'a> {
         let slot = self.target.slot();
         if tokio::time::timeout(pause, self.signals.next()).await.is_ok() {
             if self.id.is_some() {
-                operator::cancel_replay(&self.admin, slot, self.id).await?;
+                operator::cancel_replay(self.admin, slot, self.id).await?;
             }
             return Ok(Some(Interruption::Cancelled));
         }
-        let confirmed = preflight::confirmed(&self.admin, self.target).await?.unwrap_or_default();
+        let confirmed = preflight::confirmed(self.admin, self.target).await?.unwrap_or_default();
         let (done, unrouted, is_cancelled) = match self.id {
-            Some(id) => operator::replay_progress(&self.admin, slot, id).await?,
+            Some(id) => operator::replay_progress(self.admin, slot, id).await?,
             None => (0, 0, false),
         };
         // Beyond the last request, the position moves only because of other events.

@@ -120,6 +120,21 @@ async fn a_confirm_overrides_a_discard_and_delays_no_other_decision() -> Result<
 }
 
 #[tokio::test]
+async fn a_replay_finishes_behind_an_unrelated_stuck_event() -> Result<()> {
+    let env = setup("replay behind").await?;
+    let mut relay = env.start_relay().await?;
+    let id = env.text("select postrider.emit('order', 'ada', 'paid', '{}')::text").await?;
+    let full = full_queue(&env).await?;
+    write(&env, 1, 1, "nowhere").await?;
+    let (printed, _) = expect(&env.admin, &format!("replay --id {id}"), 0).await?;
+    assert!(printed.ends_with("all events were delivered\n"), "{printed}");
+    env.queue.bind(env.name(), "nowhere").await?;
+    full.delete().await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn a_large_decision_is_applied_at_once_and_announced_in_parts() -> Result<()> {
     let env = TestEnv::with_operator("decide many").await?;
     park_many(&env, 2500).await?;

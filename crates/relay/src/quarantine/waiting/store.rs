@@ -149,8 +149,8 @@ impl WaitingRows {
             if let Some(key) = key {
                 self.on_spilled(cx, now, key, &event);
                 // A replay counts a spilled event when it leaves the table.
-                if event.replay.take().is_some() {
-                    cx.replays.on_unbuffered();
+                if let Some(replay) = event.replay.take() {
+                    cx.replays.on_unbuffered(replay);
                 }
             } else if let Some(due_us) = due_us {
                 self.on_scheduled(now, now_us, DueRow { due_us, position: event.position });
