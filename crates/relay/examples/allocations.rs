@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_relay::quarantine::PositionPage;
-use postrider_relay::quarantine::task::{Erasures, RowCounts, Task, TaskOutput, TaskResult};
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
     Backoff, Broker, BrokerLimits, CheckOutcome, Frame, Lsn, MappingSettings, Now, Options, Output,
     PublishResult, QuarantineScope, Relay, Settings, Unrouted, Verdict, WindowEnd,
@@ -90,7 +90,7 @@ fn task_output(task: &Task) -> TaskOutput {
             TaskOutput::Opened {
                 parked: Vec::new(),
                 discarded: Vec::new(),
-                erased: Erasures::default(),
+                erased: Box::default(),
                 undelivered: 0,
                 released: false,
                 page,

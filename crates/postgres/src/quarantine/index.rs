@@ -27,7 +27,8 @@ impl Transaction<'_> {
     /// Runs [`postrider_relay::quarantine::task::Task::Open`].
     pub(super) async fn open(&self, positions: usize) -> Result<TaskOutput, Error> {
         let parked = self.parked_aggregates().await?;
-        let (discarded, erased) = (self.discarded_aggregates().await?, self.erasures_after(0).await?);
+        let (discarded, erased) =
+            (self.discarded_aggregates().await?, Box::new(self.erasures_after(0).await?));
         let (undelivered, released) = self.count_undelivered().await?;
         // A transaction is sent again if its commit record is at or after the slot's position. Backfill rows
         // have the position just before the start of the slot.

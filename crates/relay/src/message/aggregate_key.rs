@@ -49,6 +49,10 @@ impl AggregateHash {
     pub fn of(key: &AggregateKey) -> Self {
         Self(*Sha256::digest(key.0.as_bytes()).first_chunk().expect("a SHA-256 digest has 32 bytes"))
     }
+
+    pub(crate) fn from_hex(digits: &str) -> Option<Self> {
+        hex::FromHex::from_hex(digits).ok().map(Self)
+    }
 }
 
 /// Parses `TYPE/ID`, splitting at the first slash. [`AggregateKey::readings`] returns the other possible

@@ -172,7 +172,7 @@ struct Argument {
 impl Argument {
     fn request(&self, position: Position, id: i64, by: &str) -> Result<Request, String> {
         let aggregates = self.aggregates.iter().map(|digits| {
-            parse_hash(digits)
+            AggregateHash::from_hex(digits)
                 .ok_or_else(|| format!("request {id} names an aggregate that is not 32 hex digits"))
         });
         let positions = self
@@ -233,10 +233,6 @@ impl CommandLayout {
             None => OperatorRequest::Quarantine(command),
         })
     }
-}
-
-pub(super) fn parse_hash(digits: &str) -> Option<AggregateHash> {
-    hex::FromHex::from_hex(digits).ok().map(AggregateHash)
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@ use std::hash::Hash;
 
 use serde::Deserialize;
 
-use super::command::parse_hash;
 use crate::message::{AggregateHash, AggregateKey};
 use crate::pgoutput::Lsn;
 
@@ -60,7 +59,8 @@ impl TryFrom<Argument> for Erasures {
     fn try_from(argument: Argument) -> Result<Self, Self::Error> {
         let lsn = argument.before.and_then(|text| text.parse().ok()).map(End::Lsn);
         let end = lsn.or(argument.until_us.map(End::UnixUs)).ok_or("the erasure has no end")?;
-        let aggregates = argument.aggregates.iter().map(|digits| Some((parse_hash(digits)?, end)));
+        let aggregates =
+            argument.aggregates.iter().map(|digits| Some((AggregateHash::from_hex(digits)?, end)));
         Ok(Self {
             ids: argument.ids.into_iter().map(|id| (id, end)).collect(),
             aggregates: aggregates.collect::<Option<_>>().ok_or("an aggregate is not 32 hex digits")?,

@@ -319,7 +319,7 @@ pub enum TaskOutput {
         /// The aggregates that were discarded as a whole, each with the positions of the followers that the slot may send.
         discarded: Vec<(AggregateHash, Range<Position>)>,
         /// The erasures whose events the source may still send.
-        erased: Erasures,
+        erased: Box<Erasures>,
         /// The number of rows that are parked or released.
         undelivered: u64,
         /// Whether any row is released.

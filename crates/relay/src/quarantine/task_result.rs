@@ -36,7 +36,7 @@ impl Quarantine {
         match (output, &*task, on_finish) {
             (TaskOutput::Opened { parked, discarded, erased, undelivered, released, page }, ..) => {
                 self.index.load(&parked, undelivered, page);
-                self.decisions.start_after(last_decision, discarded, erased);
+                self.decisions.start_after(last_decision, discarded, *erased);
                 if released {
                     self.retries.mark_more();
                 }

@@ -164,7 +164,7 @@ impl Table {
         TaskOutput::Opened {
             parked: parked.into_values().collect(),
             discarded: self.discarded_aggregates(slot).collect(),
-            erased: self.database.decisions.erasures_after(0),
+            erased: Box::new(self.database.decisions.erasures_after(0)),
             undelivered: self.rows.values().filter(|row| row.is_undelivered()).count() as u64,
             released: self.rows.values().any(|row| row.state == State::Released),
             page: page(self.live_rows().map(|(at, _)| *at).filter(|at| at.commit_lsn >= slot), positions),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use postrider_relay::internal::{EventRow, Item};
 use postrider_relay::quarantine::PositionPage;
-use postrider_relay::quarantine::task::{Erasures, RowCounts, Task, TaskOutput, TaskResult};
+use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
     Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Mapper, MappingSettings, Message, Now, Options, Output,
     Position, ProtocolError, PublishResult, Relay, Settings, Verdict, Window, WindowEnd,
@@ -292,7 +292,7 @@ fn task_result(task: &Task) -> TaskResult {
         Task::Open { .. } => TaskOutput::Opened {
             parked: Vec::new(),
             discarded: Vec::new(),
-            erased: Erasures::default(),
+            erased: Box::default(),
             undelivered: 0,
             released: false,
             page,
