@@ -46,6 +46,8 @@ pub struct SubmittedRequest {
     slot: String,
     /// The end of the source when the rows were selected. Later events are not part of the request.
     chosen_lsn: PgLsn,
+    /// The snapshot in which the aggregates were selected.
+    snapshot: Option<String>,
     effect: Effect,
 }
 
@@ -113,6 +115,7 @@ struct Selection {
     commit_lsns: Vec<PgLsn>,
     indexes: Vec<i64>,
     /// See [`SubmittedRequest`].
+    snapshot: Option<String>,
     events: u64,
     followers: u64,
 }
@@ -147,6 +150,7 @@ impl Selection {
             aggregates: row.get("aggregates"),
             commit_lsns: row.get("commit_lsns"),
             indexes: row.get("indexes"),
+            snapshot: row.get("snapshot"),
             events: row.get::<_, i64>("events").cast_unsigned(),
             followers: row.get::<_, i64>("followers").cast_unsigned(),
         })
@@ -192,6 +196,7 @@ impl Selection {
             verb,
             slot: slot.to_owned(),
             chosen_lsn,
+            snapshot: self.snapshot,
             effect,
         })
     }
@@ -284,12 +289,13 @@ async fn results(
     with_finished: bool,
     listed: u32,
 ) -> Result<Vec<(ResultCount, Vec<Position>)>, Error> {
-    let parameters: [Parameter<'_>; 5] = [
+    let parameters: [Parameter<'_>; 6] = [
         (&request.slot, Type::TEXT),
         (&request.commands, Type::INT8_ARRAY),
         (&request.chosen_lsn, Type::PG_LSN),
         (&with_finished, Type::BOOL),
         (&i32::try_from(listed).unwrap_or(i32::MAX), Type::INT4),
+        (&request.snapshot, Type::TEXT),
     ];
     let group = |row: &Row| {
         let events = row.get::<_, i64>("events").cast_unsigned();

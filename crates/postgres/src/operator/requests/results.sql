@@ -1,6 +1,6 @@
 -- Groups the rows that the requests $2 of the slot $1 name by their result. Rows of an aggregate count only up to the
 -- position $3, at which the rows were selected. Finished rows are included only if $4 is true, because finding them scans the
--- table. Each group lists the positions of its first $5 rows.
+-- table. Each group lists the positions of its first $5 rows. $6 is the snapshot of the selection.
 --
 -- The lateral subqueries force index lookups even if the table has no statistics yet.
 with asked as materialized (select argument, requested_at from postrider.command where id = any ($2::bigint[])),
@@ -20,13 +20,16 @@ named as (
     where slot = $1 and commit_lsn = p.commit_lsn and index = p.index and state in ('parked', 'released', 'scheduled')
     offset 0) q
   union all
-  -- These were delivered or discarded after the request was made, by any request.
+  -- These were delivered or discarded after the selection, by any request. The relay's transaction may have begun earlier, so
+  -- the snapshot decides, and the time only excludes rows whose transaction IDs have wrapped around.
   select commit_lsn, index, state, reason, command_id from postrider.quarantine
   where $4::boolean and slot = $1 and state in ('delivered', 'discarded', 'cancelled')
-    and changed_at >= (select min(requested_at) from asked)
+    and changed_at >= (select min(requested_at) from asked) - interval '1 hour'
     and (command_id = any ($2)
       or ((commit_lsn, index) in (select * from places)) is true
-      or scope = 'key' and commit_lsn <= $3 and (aggregate_key in (select key from keys)) is true))
+      or scope = 'key' and commit_lsn <= $3 and (aggregate_key in (select key from keys)) is true
+        and (age(xmin) <= age(pg_snapshot_xmax($6::text::pg_snapshot)::xid)
+          or xmin = any (array(select pg_snapshot_xip($6::text::pg_snapshot)::xid)))))
 select state, (command_id = any ($2)) is true as ours, case when state = 'parked' then reason end as reason, count(*) as events,
   (array_agg(commit_lsn order by commit_lsn, index) filter (where $5::integer > 0))[:$5] as commit_lsns,
   (array_agg(index order by commit_lsn, index) filter (where $5 > 0))[:$5] as indexes

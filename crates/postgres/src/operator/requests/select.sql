@@ -2,8 +2,8 @@
 -- the message ids $3, the aggregates $4, the reasons $5 and the positions ($6, $7), and be older than $8 seconds. A null
 -- parameter matches every row. If $9 is true, a row that blocks its aggregate stands for the whole aggregate.
 --
--- The result has the arguments of postrider.decide, the number of matching rows, and the number of other rows in their
--- aggregates.
+-- The result has the arguments of postrider.decide, the number of matching rows, the number of other rows in their
+-- aggregates, and the snapshot in which they were selected.
 with chosen as materialized (
   select commit_lsn, index, case when $9::boolean and scope = 'key' then aggregate_key end as key
   from postrider.quarantine
@@ -18,7 +18,7 @@ keys as materialized (select distinct key from chosen where key is not null)
 select array(select key from keys) as aggregates,
   coalesce(array_agg(commit_lsn) filter (where key is null), '{}') as commit_lsns,
   coalesce(array_agg(index) filter (where key is null), '{}') as indexes,
-  count(*) as events,
+  count(*) as events, pg_current_snapshot()::text as snapshot,
   (select coalesce(sum(q.rows), 0)::bigint from keys k, lateral (
     select count(*) as rows from postrider.quarantine
     where slot = $1 and aggregate_key = k.key and state in ('parked', 'released') and scope = 'key'
