@@ -84,7 +84,7 @@ pub mod internal {
     pub use crate::operator::find::{FoundEvents, FoundRow, RowProof, Skipped};
     pub use crate::operator::replay::control::ReplaySupport;
     pub use crate::operator::replay::{ReplayTo, RowLocation};
-    pub use crate::operator::requests::decision::Withdrawal;
+    pub use crate::operator::requests::Withdrawal;
     pub use crate::operator::scheduled::Cancellation;
     pub use crate::operator::stored_events::StoredEvent;
     pub use crate::prune::Activity;

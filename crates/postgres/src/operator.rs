@@ -1,8 +1,9 @@
 //! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`.
 //!
-//! This file has the spellings of ids and aggregates that those commands share, and two operations that belong to none of
-//! them: the test event, and the check of the publication for `doctor --fix`.
+//! This file has two operations that belong to none of them: the test event, and the check of the publication for
+//! `doctor --fix`.
 
+mod compat;
 pub mod deferred;
 pub(crate) mod erase;
 pub(crate) mod events;
@@ -13,10 +14,9 @@ pub(crate) mod quarantine_view;
 pub(crate) mod replay;
 pub(crate) mod requests;
 pub(crate) mod scheduled;
+mod spellings;
 pub(crate) mod stored_events;
 pub(crate) mod table_sample;
-
-use postrider_relay::AggregateKey;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -25,19 +25,23 @@ use crate::preflight::relay_row::COMMITS_LOCALLY;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 
-pub use erase::{erase_rows, erase_stored, has_passed, relay_ends};
+pub use compat::wait_for_backlogs;
+pub use erase::{Erasure, erase_rows, erase_stored, erase_unstored, erasure_outcome, relays_with_copies};
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::{find_events, has_stored_events};
 pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};
-pub use quarantine_view::{parked_events, parked_message, parked_positions, parked_totals, undelivered};
+pub use quarantine_view::{
+    parked_events, parked_message, parked_positions, parked_totals, scheduled_positions, undelivered,
+};
 pub use replay::control::{
-    cancel_replay, finish_replay, has_active_relay, has_waiting_replay_rows, replay_progress, start_replay,
-    unsent_replay_rows,
+    cancel_replay, finish_replay, has_active_relay, has_handled_replay, has_waiting_replay_rows,
+    replay_progress, start_replay, unsent_replay_rows,
 };
 pub use replay::{parked_replay_rows, plan_replay_of, submit_replay_rows};
-pub use requests::{check_relay_reads_requests, event_results, request_progress, result_counts, submit};
-pub use scheduled::sample_pending;
-pub use scheduled::{scheduled_events, scheduled_positions, send_scheduled};
+pub use requests::{
+    check_relay_reads_requests, event_results, request_progress, result_counts, send_scheduled, submit,
+};
+pub use scheduled::{sample_pending, scheduled_events};
 pub use stored_events::{retried_positions, stored_events_at};
 pub use table_sample::{describe_table, read_last_rows, read_recent_rows};
 
@@ -74,24 +78,4 @@ pub async fn exclusive_publication(admin: &Admin, target: &RelayTarget) -> Resul
     let mut tables =
         rows.iter().map(|row| TableName { schema: row.get("nspname"), table: row.get("relname") });
     Ok(tables.all(|table| target.tables().contains(&table)).then(|| quoted(name)))
-}
-
-/// The form in which PostgreSQL prints the UUID, if `text` is one.
-fn canonical_uuid(text: &str) -> Option<String> {
-    let digits = text.replace(['{', '-', '}'], "").to_ascii_lowercase();
-    let is_uuid = digits.len() == 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_uuid.then(|| [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| &digits[range]).join("-"))
-}
-
-/// The ids as they were given, and those that are UUIDs also as PostgreSQL prints them.
-fn id_spellings(ids: &[String]) -> Vec<String> {
-    ids.iter().cloned().chain(ids.iter().filter_map(|id| canonical_uuid(id))).collect()
-}
-
-/// Each name under which the events of these aggregates can be stored.
-fn aggregate_spellings(keys: &[AggregateKey]) -> impl Iterator<Item = AggregateKey> {
-    keys.iter().flat_map(AggregateKey::readings).flat_map(|key| {
-        let (kind, id) = key.parts();
-        canonical_uuid(id).map(|id| AggregateKey::new(kind, &id)).into_iter().chain([key])
-    })
 }

@@ -2,9 +2,9 @@
 
 pub(crate) mod checks;
 pub(crate) mod cloud;
+pub(crate) mod compat;
 pub(crate) mod coverage;
 pub(crate) mod inspect;
-pub(crate) mod lost_discards;
 pub(crate) mod own_tables;
 pub(crate) mod relay_row;
 pub(crate) mod restore;

@@ -90,6 +90,7 @@ fn task_output(task: &Task) -> TaskOutput {
             TaskOutput::Opened {
                 parked: Vec::new(),
                 discarded: Vec::new(),
+                erased: Box::default(),
                 undelivered: 0,
                 released: false,
                 page,

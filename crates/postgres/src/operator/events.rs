@@ -3,8 +3,8 @@
 
 use postrider_relay::{AggregateKey, Columns, Frame, Role};
 
-use super::canonical_uuid;
 use super::quarantine_view::SCAN_TIMEOUT;
+use super::spellings::canonical_uuid;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};

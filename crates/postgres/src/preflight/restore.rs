@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use super::compat::execute_lost_discards;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::connect::timeline::Primary;
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
-use crate::preflight::lost_discards;
 use crate::sql::quote::literal;
 
 const WHAT: &str = "renumber the restored quarantine";
@@ -38,7 +38,7 @@ pub async fn repair_earlier_restore(admin: &Admin, slot: &str) -> Result<(), Err
 /// executed first. No relay may be streaming from the slot.
 pub(crate) async fn renumber_restored_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
     if admin.exists(WHAT, Operation::Relay, MAY_DELETE_REQUESTS, &[]).await? {
-        lost_discards::execute(admin, slot).await?;
+        execute_lost_discards(admin, slot).await?;
         if admin.exists(WHAT, Operation::Relay, HAS_FOREIGN_REQUESTS, &[slot]).await? {
             admin.execute(WHAT, Operation::Relay, DELETE_FOREIGN_REQUESTS, slot).await?;
         }

@@ -19,9 +19,9 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::{INIT_WAL, add_table};
+use crate::preflight::compat::execute_lost_discards;
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
-use crate::preflight::lost_discards;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::selection::DeliveredBefore;
@@ -257,7 +257,7 @@ pub async fn switch_to_polling(
         let mut selection = None;
         match missed {
             Some(backfill) => {
-                lost_discards::execute(admin, target.slot()).await?;
+                execute_lost_discards(admin, target.slot()).await?;
                 selection = Some(source::select_rows(admin, target, backfill).await?);
             }
             None => preflight::inspect(admin, target).await?.check_no_gap(target)?,

@@ -32,7 +32,7 @@ enum Target {
 
 pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<ExitCode> {
     let admin = &Admin::connect(&super::server(config)?.allow_pooler()).await?;
-    if !operator::has_inbox(&admin).await? {
+    if !operator::has_inbox(admin).await? {
         bail!(NO_INBOX);
     }
     match command {

@@ -104,7 +104,7 @@ impl<'a> Pages<'a> {
         // Fetch one extra row to detect whether the limit truncates the result.
         let rows = u32::try_from(POSITION_BATCH.min((args.limit - self.fetched).saturating_add(1)))?;
         let mut found =
-            operator::parked_positions(&admin, slot, &args.filter(), args.all_states, after, rows).await?;
+            operator::parked_positions(admin, slot, &args.filter(), args.all_states, after, rows).await?;
         self.fetched += u64::try_from(found.len())?;
         if self.fetched > args.limit {
             found.pop();

@@ -47,7 +47,7 @@ struct ResultJson {
     asked: u64,
     /// The position after the last request, or null if none was submitted.
     end_lsn: Option<String>,
-    /// Whether the relay has passed `end_lsn`, so that it has handled every event. Null with `--no-wait`.
+    /// Whether the relay has handled every event. Null with `--no-wait`.
     settled: Option<bool>,
     /// The number of events that were quarantined. Null with `--no-wait`.
     parked: Option<u64>,
@@ -123,12 +123,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         bail!("replay to one queue: {OUTDATED_RELAY}");
     }
     let before = preflight::source_end(&admin, target.slot()).await?;
-    // Without a relay there is no pace to keep.
-    let window = if operator::has_active_relay(&admin, &target).await? {
-        Window::new(config.limits.in_flight_events, config.limits.in_flight_bytes)
-    } else {
-        Window::new(usize::MAX, usize::MAX)
-    };
+    let window = window(&admin, &target, config).await?;
     let wait = replay.waiting.limit();
     let id = if support == ReplaySupport::Basic {
         None
@@ -172,6 +167,15 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(problem);
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+/// How far the requests may be ahead of the relay. Without a relay there is no pace to keep.
+async fn window(admin: &Admin, target: &RelayTarget, config: &Config) -> anyhow::Result<Window> {
+    Ok(if operator::has_active_relay(admin, target).await? {
+        Window::new(config.limits.in_flight_events, config.limits.in_flight_bytes)
+    } else {
+        Window::new(usize::MAX, usize::MAX)
+    })
 }
 
 async fn warn_about_dropped_timers(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {

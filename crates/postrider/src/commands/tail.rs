@@ -163,7 +163,7 @@ impl Printer {
     async fn event(&mut self, event: &Entry<'_>) -> anyhow::Result<String> {
         let payload = match (&self.payloads, &event.message_id) {
             (Some((admin, payloads)), Some(id)) => {
-                operator::payload(&admin, payloads, id).await?.map(Payload::from)
+                operator::payload(admin, payloads, id).await?.map(Payload::from)
             }
             _ => None,
         };

@@ -58,11 +58,12 @@ pub(super) fn script(findings: &[Finding], database: &str, publication: Option<&
         for step in &finding.cure {
             let kind = Kind::of(step, publication);
             executable &= matches!(kind, Kind::OwnObject | Kind::Grant);
-            text += &match kind {
+            let line = match kind {
                 _ if executable => format!("{step};\n"),
                 Kind::NotSql => format!("-- {}\n", escape(step)),
                 _ => format!("-- decide, then run: {};\n", escape(step)),
             };
+            text += &line;
         }
     }
     text + &format!("\n-- {}\n", summary(findings))

@@ -295,21 +295,21 @@ impl Database for Run<'_> {
         let on_progress = &mut |progress| (self.driver.on_progress)(&progress);
         match step {
             Step::Lock => {
-                source::lock_recovery(&admin, slot).await?;
+                source::lock_recovery(admin, slot).await?;
                 self.has_lock = true;
             }
-            Step::RecordGap => setup::record_moved_slot(&admin, slot).await?,
+            Step::RecordGap => setup::record_moved_slot(admin, slot).await?,
             Step::Adopt => self.adopt(seen).await?,
             Step::Measure => return self.measure(seen).await,
-            Step::DropSlot => drop(setup::slot_drop(&admin, slot).await?),
+            Step::DropSlot => drop(setup::slot_drop(admin, slot).await?),
             Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
-            Step::FinishBackfill => drop(source::finish_backfill(&admin, target).await?),
+            Step::FinishBackfill => drop(source::finish_backfill(admin, target).await?),
             // The transaction that switches repeats the checks of the decision, because a relay may run until then.
             Step::RecordSource(Source::Wal) => {
-                Box::pin(setup::switch_to_wal(&admin, target, self.driver.options, on_progress)).await?;
+                Box::pin(setup::switch_to_wal(admin, target, self.driver.options, on_progress)).await?;
             }
             Step::RecordSource(Source::Polling) | Step::CopyToPolling => {
-                Box::pin(setup::switch_to_polling(&admin, target, step == Step::CopyToPolling, on_progress))
+                Box::pin(setup::switch_to_polling(admin, target, step == Step::CopyToPolling, on_progress))
                     .await?;
             }
             _ => unreachable!("{step:?} is final or belongs to a named slot"),
@@ -323,9 +323,9 @@ impl Run<'_> {
         let Seen { inspection, problem, .. } = seen;
         let continuity = match seen.continuity {
             Some(continuity) => continuity,
-            None => source::assess_slot(&self.admin, self.target, inspection).await?,
+            None => source::assess_slot(self.admin, self.target, inspection).await?,
         };
-        if !source::adopt_slot(&self.admin, self.target, inspection, continuity).await? {
+        if !source::adopt_slot(self.admin, self.target, inspection, continuity).await? {
             let slot = self.target.slot();
             return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));
         }
@@ -351,7 +351,7 @@ impl Run<'_> {
         let recovery =
             self.driver.recovery(seen, if is_gap { SlotRepair::None } else { SlotRepair::Replace });
         let (rows, probably_delivered) =
-            source::measure_backfill(&self.admin, self.target, &recovery.backfill).await?;
+            source::measure_backfill(self.admin, self.target, &recovery.backfill).await?;
         let outcome = Outcome::Measured { rows, probably_delivered };
         if outcome.is_excessive() {
             warn!(
@@ -370,15 +370,15 @@ impl Run<'_> {
         let what = &recovery.problem.what;
         if metrics.is_some() {
             info!("preparing a recovery: {what}");
-            if source::is_backfill_order_approximate(&admin, target, &recovery.backfill).await? {
+            if source::is_backfill_order_approximate(admin, target, &recovery.backfill).await? {
                 warn!("{APPROXIMATE_ORDER}");
             }
         }
-        setup::repair(&admin, target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
+        setup::repair(admin, target, &recovery, *options, &mut |progress| on_progress(&progress)).await?;
         if let Some(metrics) = metrics {
             metrics.count_recovery();
             let rows =
-                preflight::inspect(&admin, target).await?.backfill().map_or(0, |backfill| backfill.rows);
+                preflight::inspect(admin, target).await?.backfill().map_or(0, |backfill| backfill.rows);
             warn!(
                 rows,
                 "recovering automatically because {what}: rows not known to be delivered are sent from the outbox; events \

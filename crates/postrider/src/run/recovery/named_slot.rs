@@ -44,7 +44,7 @@ impl<'a> NamedSlot<'a> {
 
 impl Database for NamedSlot<'_> {
     async fn observe(&mut self) -> Result<Facts, Error> {
-        let slot = setup::slot_list(&self.admin).await?.into_iter().find(|slot| slot.name == self.name);
+        let slot = setup::slot_list(self.admin).await?.into_iter().find(|slot| slot.name == self.name);
         let mut facts = Facts::of_listed(slot.as_ref(), self.is_named);
         facts.holder = facts.holder.or(blocked_relay(self.admin, self.name).await?);
         self.found = self.found.take().or(slot);
@@ -53,10 +53,10 @@ impl Database for NamedSlot<'_> {
 
     async fn perform(&mut self, step: Step) -> Result<Outcome, Error> {
         match step {
-            Step::DropSlot => drop(setup::slot_drop(&self.admin, self.name).await?),
+            Step::DropSlot => drop(setup::slot_drop(self.admin, self.name).await?),
             Step::AdvanceSlot => {
                 self.position =
-                    AdvanceTo::Lsn(setup::slot_advance(&self.admin, self.name, self.position).await?);
+                    AdvanceTo::Lsn(setup::slot_advance(self.admin, self.name, self.position).await?);
             }
             _ => unreachable!("{step:?} is final or needs a relay's configuration"),
         }
