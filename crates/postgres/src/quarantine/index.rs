@@ -12,17 +12,6 @@ use tokio_postgres::types::{PgLsn, Type};
 use super::{Transaction, key, row_position};
 use crate::error::Error;
 
-const COUNTS: &str = "
-select
-  (select count(*) from postrider.quarantine where slot = $1 and state in ('parked', 'released')) as undelivered,
-  exists (select from postrider.quarantine where slot = $1 and state = 'released') as has_released";
-
-/// The next $4 positions after ($2, $3).
-const POSITIONS: &str = "
-select commit_lsn, index from postrider.quarantine
-where slot = $1 and (commit_lsn, index) > ($2, $3)
-order by commit_lsn, index limit $4";
-
 impl Transaction<'_> {
     /// Runs [`postrider_relay::quarantine::task::Task::Open`].
     pub(super) async fn open(&self, positions: usize) -> Result<TaskOutput, Error> {
@@ -52,7 +41,7 @@ impl Transaction<'_> {
         let counts = |row: &Row| {
             Ok((row.try_get::<_, i64>("undelivered")?.cast_unsigned(), row.try_get("has_released")?))
         };
-        Ok(self.query(COUNTS, &[], counts).await?.pop().unwrap_or_default())
+        Ok(self.query(include_str!("count_undelivered.sql"), &[], counts).await?.pop().unwrap_or_default())
     }
 
     /// The next page of positions.
@@ -66,7 +55,7 @@ impl Transaction<'_> {
         let limit = i64::try_from(count).unwrap_or(i64::MAX).saturating_add(1);
         let parameters: [super::Parameter<'_>; 3] =
             [(&PgLsn::from(lsn), Type::PG_LSN), (&index, Type::INT8), (&limit, Type::INT8)];
-        let mut positions = self.query(POSITIONS, &parameters, row_position).await?;
+        let mut positions = self.query(include_str!("positions.sql"), &parameters, row_position).await?;
         let complete = positions.len() <= count;
         positions.truncate(count);
         Ok(PositionPage { positions, complete })

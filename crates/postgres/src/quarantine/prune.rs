@@ -31,15 +31,6 @@ const PRIVILEGES: &str = "
 select has_table_privilege('postrider.quarantine', 'delete') is true as may_delete_rows,
   has_table_privilege(to_regclass('postrider.command'), 'delete') is true as may_delete_requests";
 
-/// The next $4 positions after ($2, $3). Paging by primary key bounds the work per transaction. $5 is the
-/// position of a polling relay. The last column says whether the row is finished and older than $6 seconds.
-const SCAN: &str = "
-select commit_lsn, index, state in ('delivered', 'discarded', 'cancelled') and changed_at < now() - $6 * interval '1 second' as is_expired
-from postrider.quarantine
-where slot = $1 and (commit_lsn, index) > ($2, $3)
-  and commit_lsn < coalesce($5, (select s.restart_lsn from pg_replication_slots s where s.slot_name = $1))
-order by commit_lsn, index limit $4";
-
 /// The finished rows `q` after ($2, $3) up to ($4, $5) that are older than $6 seconds.
 static EXPIRED: Sql = sql! {"
 slot = $1 and (commit_lsn, index) > ($2, $3) and (commit_lsn, index) <= ($4, $5)
@@ -110,7 +101,7 @@ impl Transaction<'_> {
         let parameters =
             [&from[..], &[(&ROWS, Type::INT8), (&polled, Type::PG_LSN), (&keep_s, Type::FLOAT8)]].concat();
         let decode = |row: &Row| Ok((row_position(row)?, row.try_get::<_, bool>("is_expired")?));
-        let scanned = self.query(SCAN, &parameters, decode).await?;
+        let scanned = self.query(include_str!("scan_expired.sql"), &parameters, decode).await?;
         let Some(&(last, _)) = scanned.last() else { return Ok((0, None)) };
         let next = (i64::try_from(scanned.len()) == Ok(ROWS)).then_some(last);
         if !scanned.iter().any(|(_, is_expired)| *is_expired) {

@@ -1,6 +1,10 @@
 //! Starts, follows and cancels a replay. Its id is that of its `start_replay` request.
 
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
 use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
@@ -8,26 +12,10 @@ use crate::preflight;
 use crate::preflight::inspect::SourceFacts;
 use crate::preflight::relay_row;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::quote::literal;
-use crate::sql::state::RowState::{Cancelled, Released, Scheduled, Waiting};
 use crate::sql::target::RelayTarget;
 
 const START: &str = "
 insert into postrider.command (verb, argument) values ('start_replay', jsonb_build_object('slot', $1)) returning id";
-
-/// Cancels the replay $2 of slot $1, or all its replays if $2 is null.
-const CANCEL: &str = "
-insert into postrider.command (verb, argument)
-select 'cancel_replay', jsonb_build_object('slot', $1, 'from', min(c.id), 'to', max(c.id)) from postrider.command c
-where c.verb = 'start_replay' and c.argument ->> 'slot' = $1 and c.id = coalesce($2::bigint, c.id)
-having count(*) > 0 returning id";
-
-const PROGRESS: &str = "
-select coalesce((r.replays #>> array[$2, 'done'])::bigint, 0), coalesce((r.replays #>> array[$2, 'unrouted'])::bigint, 0),
-  exists (select from postrider.command c
-    where c.id > $2::bigint and c.verb = 'cancel_replay' and c.argument ->> 'slot' = $1
-      and to_jsonb($2::bigint) between c.argument -> 'from' and c.argument -> 'to')
-from postrider.relay r where r.slot = $1";
 
 /// Whether the active relay understands the replay requests of release 0.2. An older one cannot follow or cancel a replay,
 /// and would send a replay for one queue to another.
@@ -72,7 +60,7 @@ pub async fn start_replay(admin: &Admin, slot: &str) -> Result<Option<i64>, Erro
         return Ok(None);
     }
     let rows = admin.query("start the replay", Operation::Operate, START, &[slot]).await?;
-    Ok(rows.first().map(|row| row.get(0)))
+    Ok(rows.first().map(|row| row.get("id")))
 }
 
 /// Deletes the record of a replay that has settled, because there is nothing left to cancel.
@@ -85,16 +73,26 @@ pub async fn finish_replay(admin: &Admin, id: i64) -> Result<(), Error> {
 pub async fn cancel_replay(admin: &Admin, slot: &str, id: Option<i64>) -> Result<bool, Error> {
     let id = id.map(|id| id.to_string());
     let parameters = [Some(slot), id.as_deref()];
-    Ok(!admin.query_nullable("cancel the replay", Operation::Operate, CANCEL, &parameters).await?.is_empty())
+    Ok(!admin
+        .query_nullable("cancel the replay", Operation::Operate, include_str!("cancel.sql"), &parameters)
+        .await?
+        .is_empty())
 }
 
 /// Returns how many events the relay has finished, how many of those were unrouted, and whether the replay has
 /// been cancelled. The counts can be too high after the relay has restarted.
 pub async fn replay_progress(admin: &Admin, slot: &str, id: i64) -> Result<(u64, u64, bool), Error> {
-    let rows =
-        admin.query("follow the replay", Operation::Operate, PROGRESS, &[slot, &id.to_string()]).await?;
+    let rows = admin
+        .query(
+            "follow the replay",
+            Operation::Operate,
+            include_str!("progress.sql"),
+            &[slot, &id.to_string()],
+        )
+        .await?;
     Ok(rows.first().map_or((0, 0, false), |row| {
-        (row.get::<_, i64>(0).cast_unsigned(), row.get::<_, i64>(1).cast_unsigned(), row.get(2))
+        let count = |column| row.get::<_, i64>(column).cast_unsigned();
+        (count("done"), count("unrouted"), row.get("is_cancelled"))
     }))
 }
 
@@ -115,27 +113,19 @@ pub async fn has_handled_replay(admin: &Admin, slot: &str, id: i64, events: u64)
 /// Whether the relay has stored events of this replay that it has yet to send. They are spilled, follow a retrying
 /// event of their aggregate, or are scheduled and already due.
 pub async fn has_waiting_replay_rows(admin: &Admin, slot: &str, id: i64) -> Result<bool, Error> {
-    let statement = format!(
-        "select from postrider.quarantine where slot = {} and replay_id = {id}
-           and (state = {Waiting} or state = {Released} or state = {Scheduled} and due_at <= now()) limit 1",
-        literal(slot)
-    );
-    let rows =
-        admin.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
-    Ok(!rows.is_empty())
+    Ok(!stored_rows(admin, include_str!("has_waiting_rows.sql"), slot, id).await?.is_empty())
 }
 
 /// Returns the number of this replay's events that are not due yet, and the number that were cancelled.
 pub async fn unsent_replay_rows(admin: &Admin, slot: &str, id: i64) -> Result<(u64, u64), Error> {
-    let statement = format!(
-        "select count(*) filter (where state = {Scheduled}), count(*) filter (where state = {Cancelled})
-         from postrider.quarantine where slot = {} and replay_id = {id}",
-        literal(slot)
-    );
-    let rows =
-        admin.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await?;
+    let rows = stored_rows(admin, include_str!("count_unsent_rows.sql"), slot, id).await?;
     let count = |column| rows.first().map_or(0, |row| row.get::<_, i64>(column).cast_unsigned());
-    Ok((count(0), count(1)))
+    Ok((count("scheduled"), count("cancelled")))
+}
+
+async fn stored_rows(admin: &Admin, statement: &str, slot: &str, id: i64) -> Result<Vec<Row>, Error> {
+    let parameters: [Parameter<'_>; 2] = [(&slot, Type::TEXT), (&id, Type::INT8)];
+    admin.query_within("follow the replay", Operation::Operate, SCAN_TIMEOUT, statement, &parameters).await
 }
 
 /// Whether a relay holds the slot or the lease.

@@ -43,15 +43,6 @@ pub(crate) static EVENT_OR_REPLAY_CANCELLED: Sql = sql! {"
 /// The number of cancellations that one survey examines.
 const BATCH: i64 = 5000;
 
-/// The number of the last of the next $3 cancellations after $2, and the number after which the next survey starts. A
-/// recent hole in the numbers may belong to an open transaction, so it is examined again unless the batch is full.
-const BATCH_END: &str = "
-select max(number) as last, coalesce(
-  case when count(*) < $3 then min(previous) filter (where number > previous + 1 and at > now() - interval '1 min') end,
-  max(number)) as next
-from (select number, at, lag(number, 1, $2) over (order by number) as previous
-  from postrider.cancellation where number > $2 order by number limit $3) c";
-
 impl Transaction<'_> {
     /// Marks the cancelled rows among those with these outbox ids.
     pub(in crate::quarantine) async fn cancel_among(&self, ids: &[Option<&str>]) -> Result<(), Error> {
@@ -63,7 +54,9 @@ impl Transaction<'_> {
     pub(super) async fn cancel_after(&self, number: i64) -> Result<Option<i64>, Error> {
         let batch: [Parameter<'_>; 2] = [(&number, Type::INT8), (&BATCH, Type::INT8)];
         let numbers = |row: &Row| Ok(row.try_get::<_, Option<i64>>("last")?.zip(row.try_get("next")?));
-        let Some((end, next)) = self.query(BATCH_END, &batch, numbers).await?.pop().flatten() else {
+        let Some((end, next)) =
+            self.query(include_str!("next_cancellations.sql"), &batch, numbers).await?.pop().flatten()
+        else {
             return Ok(None);
         };
         let ids =

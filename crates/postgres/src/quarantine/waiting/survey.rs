@@ -16,14 +16,6 @@ use crate::sql::position;
 use crate::sql::state::RowState::{Scheduled, Waiting};
 use crate::sql::state::UNDELIVERED;
 
-/// Each aggregate with waiting rows, their first position and their number.
-const AGGREGATES: &str = "
-select distinct on (aggregate_key) aggregate_key, commit_lsn, index,
-  count(*) over (partition by aggregate_key order by commit_lsn, index
-rows between unbounded preceding and unbounded following) as rows
-from postrider.quarantine where slot = $1 and state = 'waiting' and aggregate_key is not null
-order by aggregate_key, commit_lsn, index";
-
 /// The first waiting row from the position ($2, $3) on.
 const OLDEST: &str = "
 select commit_lsn, index, committed_at from postrider.quarantine
@@ -65,7 +57,7 @@ impl Transaction<'_> {
                     row.try_get::<_, i64>("rows")?.try_into().unwrap_or(u32::MAX),
                 ))
             };
-            result.aggregates = self.query(AGGREGATES, &[], aggregate).await?;
+            result.aggregates = self.query(include_str!("aggregates.sql"), &[], aggregate).await?;
         }
         if survey.counts {
             let rows = "from postrider.quarantine where slot = $1 and state";
