@@ -199,6 +199,11 @@ impl Quarantine {
             || self.waiting.has_pending_writes()
     }
 
+    /// Whether nothing has to be written, and no task is running that could load rows.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.tasks.is_running() && !self.has_pending_writes()
+    }
+
     /// The next deadline after `polled_at`. An earlier one is waiting for the running task or for the broker.
     pub(crate) fn deadline(&self, polled_at: Duration) -> Option<Duration> {
         self.waiting

@@ -54,6 +54,8 @@ pub struct Relay {
     reporter: AckReporter,
     transaction: Transaction,
     draining: bool,
+    /// See [`Self::prepare_session_end`].
+    is_session_ending: bool,
     /// The time of the last call of [`Self::next_output`].
     polled_at: Duration,
 }
@@ -78,6 +80,7 @@ impl Relay {
             reporter: AckReporter::new(settings.report_every),
             transaction: Transaction::default(),
             draining: false,
+            is_session_ending: false,
             polled_at: Duration::ZERO,
             cx: Context::new(settings, options.clone()),
         };
@@ -119,6 +122,7 @@ impl Relay {
         self.cx.telemetry.stuck = StuckEvents::default();
         self.cx.buffer = BufferUsage { events: 0, bytes: 0, last_progress: now.mono };
         self.transaction = Transaction::default();
+        self.is_session_ending = false;
         if self.draining {
             self.reporter.report_at_once();
         }
@@ -167,13 +171,14 @@ impl Relay {
         let withhold_open = !self.wants_frames();
         // The position of a backfill can lie after events that it must precede, and the table is read by position.
         let may_spill = !self.draining && !self.mapper.is_backfill();
+        let is_ending = self.draining || self.is_session_ending;
         let Self { cx, scheduler, quarantine, .. } = self;
         scheduler.wake(now.mono);
         loop {
             quarantine.handle_undeliverable(cx, scheduler, now.mono);
             quarantine.withdraw(cx, scheduler, now.mono, may_spill);
             scheduler.start_probes(cx, now.mono);
-            if let Some((id, task)) = quarantine.next_task(cx, scheduler, now.mono, self.draining) {
+            if let Some((id, task)) = quarantine.next_task(cx, scheduler, now.mono, is_ending) {
                 return Some(Output::Task(id, task));
             }
             if let Some(window) = scheduler.next_window(cx, now.mono, withhold_open) {

@@ -138,6 +138,9 @@ impl<S: EventSource> MainLoop<S> {
             if self.drain_deadline.is_none() && self.source.is_finished() {
                 self.start_draining();
             }
+            if self.source.has_sent_backfill() && self.relay.prepare_session_end() {
+                self.source.finish_backfill();
+            }
             let caught_up = self.session == SessionState::CutOff && self.relay.caught_up();
             if let Some(deadline) = self.drain_deadline
                 && (caught_up || self.relay.drained() || Instant::now() >= deadline)

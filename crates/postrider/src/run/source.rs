@@ -56,6 +56,14 @@ pub(crate) trait EventSource {
         false
     }
 
+    /// Whether the source has sent a backfill and wants to start a new session for the stream.
+    fn has_sent_backfill(&self) -> bool {
+        false
+    }
+
+    /// Lets the source end the session after [`Self::has_sent_backfill`].
+    fn finish_backfill(&mut self) {}
+
     /// Why an event committed now would not arrive although the session is open.
     fn not_ready(&self) -> Option<(NotReady, String)> {
         None

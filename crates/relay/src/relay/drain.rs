@@ -27,6 +27,14 @@ impl Relay {
         !self.cx.acks.has_pending() && self.is_progress_saved()
     }
 
+    /// Stops loading stored rows until the next session. Returns true once those that were sent are confirmed and
+    /// recorded, so that ending the session repeats none of them.
+    #[doc(hidden)]
+    pub fn prepare_session_end(&mut self) -> bool {
+        self.is_session_ending = true;
+        self.scheduler.is_idle() && self.quarantine.is_idle()
+    }
+
     /// Records that the stream has ended, so that a drain does not wait for the open transaction's commit.
     pub fn on_stream_cut(&mut self) {
         self.transaction.is_cut_off = true;

@@ -142,6 +142,14 @@ impl EventSource for RecordedSource {
         current!(self.on_caught_up())
     }
 
+    fn has_sent_backfill(&self) -> bool {
+        current!(self.has_sent_backfill())
+    }
+
+    fn finish_backfill(&mut self) {
+        current!(self.finish_backfill());
+    }
+
     fn not_ready(&self) -> Option<(NotReady, String)> {
         current!(self.not_ready())
     }

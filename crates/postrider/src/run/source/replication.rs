@@ -218,17 +218,6 @@ impl Replication {
         SourceEvent::Fatal(problem)
     }
 
-    /// Once a backfill is sent, stores that while still holding the slot. A command does so when it closes the source.
-    fn finish_sent_backfill(&mut self) {
-        let continues = self.driver.policy() != Policy::SendBackfill;
-        let Some(rows) = self.backfill.take_if(|rows| continues && rows.is_sent()) else { return };
-        let holding = std::mem::replace(&mut self.state, State::Failed);
-        self.state = State::Finishing(Box::pin(async move {
-            rows.close(FINISH_TIMEOUT).await;
-            drop(holding);
-        }));
-    }
-
     fn retry_later(&mut self, cause: NoSession) -> NoSession {
         let next_attempt = self.reconnect.after(&cause);
         self.end_session(State::Waiting(next_attempt));
@@ -262,7 +251,6 @@ impl Replication {
 
 impl EventSource for Replication {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
-        self.finish_sent_backfill();
         let backfilling = self.backfill.is_some();
         if !accepting || backfilling {
             self.stall.on_backpressure();
@@ -366,6 +354,22 @@ impl EventSource for Replication {
 
     fn on_caught_up(&mut self) -> bool {
         self.resume_if_skipped()
+    }
+
+    /// A command has no further session, and finishes its backfill when it closes the source.
+    fn has_sent_backfill(&self) -> bool {
+        self.driver.policy() != Policy::SendBackfill
+            && self.backfill.as_ref().is_some_and(BackfillReader::is_sent)
+    }
+
+    /// Stores that the backfill is sent while still holding the slot.
+    fn finish_backfill(&mut self) {
+        let Some(rows) = self.backfill.take() else { return };
+        let holding = std::mem::replace(&mut self.state, State::Failed);
+        self.state = State::Finishing(Box::pin(async move {
+            rows.close(FINISH_TIMEOUT).await;
+            drop(holding);
+        }));
     }
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
