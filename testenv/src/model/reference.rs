@@ -249,7 +249,7 @@ impl Model {
         );
         // An update or a rewrite hides whether a row was skipped or filtered.
         let is_hidden = (relay.has_skipped || self.setup.has(Feature::Filter)) && self.may_have_changed_rows;
-        if has_only_row && (relay.process == Process::Lost || is_hidden) {
+        if has_only_row && (relay.process == Process::Lost || is_hidden || item.may_be_in_gap) {
             states.push("unknown");
         }
         match item.state {
@@ -504,6 +504,7 @@ impl Model {
                         item.state = if item.is_replay { State::Cancelled } else { State::Skipped };
                     }
                     item.is_acknowledged = true;
+                    item.may_be_in_gap |= action == RelayAction::Dismiss;
                 }
                 (relay.process, relay.has_skipped) = (Process::Running, true);
             }

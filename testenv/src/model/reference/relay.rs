@@ -54,6 +54,8 @@ pub(in crate::model) struct Item {
     pub(super) is_discarded: bool,
     /// An operator has stopped its retry, and has not retried it since.
     pub(super) is_parked: bool,
+    /// A gap was dismissed after it was written. The gap begins at the last checkpoint, which can precede its delivery.
+    pub(super) may_be_in_gap: bool,
     /// Its state when it was erased.
     pub(super) erased_as: Option<State>,
 }
@@ -168,6 +170,7 @@ impl Relay {
             is_withdrawn: false,
             is_discarded: false,
             is_parked: false,
+            may_be_in_gap: false,
             erased_as: None,
         };
         item.reset(setup, event);
