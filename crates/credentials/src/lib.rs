@@ -19,7 +19,7 @@ use std::path::Path;
 pub use password::Password;
 pub use tls::{Roots, Trust, client_config};
 
-/// What only Postrider's own crates need. These items can change in any release.
+/// This module is for use by Postrider's other crates. Its items can change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::keepalive::Keepalive;

@@ -75,7 +75,7 @@ pub use sql::checkpoint::Checkpoint;
 pub use sql::schema::{ROLES_SQL, SCHEMA_SQL, SQL_FILES};
 pub use sql::target::{NameError, RelayTarget, TableName, Uuids};
 
-/// What only Postrider's own crates need. These items can change in any release.
+/// This module is for use by Postrider's other crates. Its items can change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};

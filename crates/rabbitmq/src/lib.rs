@@ -36,7 +36,7 @@ pub use tools::topology::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };
 
-/// What only Postrider's own crates need. These items can change in any release.
+/// This module is for use by Postrider's other crates. Its items can change in any release.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::protocol::handshake::release_series;

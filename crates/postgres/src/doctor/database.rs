@@ -197,7 +197,8 @@ fn colliding_tables(sources: &[(&TableName, String)], template: &Template) -> BT
     colliding.map(|(table, _)| table.to_string()).collect()
 }
 
-/// `route` counts the `[[route]]` sections from 1. The default message is 0.
+/// Reports that events of these tables can get the same message id. `route` is the number of the `[[route]]` section,
+/// starting at 1, or 0 for the default message.
 fn collision_finding(tables: &str, route: usize, template: &Template) -> Finding {
     let scope = if route == 0 { String::new() } else { format!(" in [[route]] number {route}") };
     let what =

@@ -332,7 +332,8 @@ impl Withdrawal {
             return compat::wait_for_backlogs(admin, addressed, limit).await;
         }
         let deadline = Instant::now() + limit;
-        // A relay before release 0.4 shows the result only by passing the requests.
+        // A relay older than release 0.4 does not record that it has executed a request. The command therefore waits
+        // until that relay has acknowledged a position after the request.
         let backlogs = Backlogs::read(admin, self.senders(admin).await?).await?;
         loop {
             let (mut behind, senders) = (backlogs.behind(admin).await?, self.senders(admin).await?);

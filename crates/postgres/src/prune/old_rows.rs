@@ -265,7 +265,7 @@ pub(super) async fn with_due_time(
 /// - An operator has cancelled it for every relay.
 /// - It is never due and no longer pending, because an operator has sent or cancelled it.
 ///
-/// The records of the first two cases are deleted only after the row.
+/// In the first two cases, the record of the cancellation is kept until the outbox row has been deleted.
 fn is_withdrawn(id: &str, due: &str, written: &str) -> String {
     // `offset 0` makes the planner use the index on the id, whatever the statistics say.
     let stored = format!(

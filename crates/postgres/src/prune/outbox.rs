@@ -410,7 +410,7 @@ async fn mark_table(
          select o.tableoid, o.ctid::text, {} {unmarked} and {passed} and not ({quarantined})",
         inputs.bytes(admin.0.encoding)
     );
-    // Through a pooler, the cursor is only usable inside one transaction.
+    // A pooler can run each transaction in a different session, so the cursor must be used within one transaction.
     let pooled = admin.0.client.pooled;
     if pooled {
         admin.begin(MARK).await?;

@@ -390,7 +390,7 @@ fn grants_in(script: &str) -> Option<Vec<Object>> {
     statements(script).into_iter().map(grants).collect::<Option<Vec<_>>>().map(|grants| grants.concat())
 }
 
-/// Splits a GRANT into one object per target and role.
+/// Parses a GRANT statement, and returns one [`Object`] for each combination of a database object and a role.
 fn grants(sql: &str) -> Option<Vec<Object>> {
     let sql = sql.split_whitespace().collect::<Vec<_>>().join(" ");
     let (privileges, rest) = sql.strip_prefix("grant ")?.split_once(" on ")?;

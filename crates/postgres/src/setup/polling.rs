@@ -427,8 +427,8 @@ async fn is_idle_slot_empty(admin: &Admin, target: &RelayTarget, end: Lsn) -> Re
     }
 }
 
-/// Removes the tables from the publication, so that the slot does not repeat the first polled events. A shared
-/// publication is left alone.
+/// Removes the tables from the publication, so that the slot does not repeat the first polled events. A
+/// publication that is shared is not changed.
 async fn unpublish(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let statement = include_str!("polling/unshared_tables.sql");
     let rows =

@@ -299,8 +299,9 @@ impl Relay {
         )
     }
 
-    /// A relay reads on while it retries. An unread event of an aggregate that is leaving the quarantine is therefore
-    /// sent either from memory or from the table, which matters if it is rejected or is a replayed copy that fails.
+    /// A relay continues to read new events while it retries the stored events of an aggregate. A new event of that
+    /// aggregate is therefore sent either from memory or from the table. The result differs if the broker rejects the
+    /// event, or if it is a replayed copy that fails.
     fn race_followers(&mut self, events: &Events, choices: &mut Choices) {
         let retrying = self.items.iter().filter(|item| item.state == State::Retrying);
         let leaving: BTreeSet<_> =

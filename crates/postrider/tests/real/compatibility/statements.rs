@@ -52,7 +52,8 @@ fn claimed_levels(text: &str) -> Result<RangeInclusive<i32>> {
     Ok(first.parse()?..=last.parse()?)
 }
 
-/// Runs `script` in a transaction, and returns the schema level and the error of each statement that claims that level.
+/// Creates a schema with `script`, tries to prepare each statement, and rolls back. Returns the schema's level and the
+/// error of each statement. An error is omitted if the statement is not meant to support that level.
 async fn prepare_all(
     sql: &Sql,
     script: &str,
