@@ -65,7 +65,7 @@ pub struct FoundEvents {
 }
 
 /// An SQL expression for [`FoundRow::cancelled_us`].
-fn cancelled_us(outbox: &Outbox) -> String {
+pub(super) fn cancelled_us(outbox: &Outbox) -> String {
     let Some(id) = outbox.part(Role::Id) else { return "null::bigint".to_owned() };
     unix_us(&format!(
         "select min(c.at) from postrider.cancellation c where c.outbox_id = format('%s', {id}) and not c.reused

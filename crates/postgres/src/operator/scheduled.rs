@@ -1,19 +1,32 @@
 //! Queries behind `postrider scheduled`. Scheduled events are rows of `postrider.quarantine`.
 
-use postrider_relay::Position;
+use std::time::Duration;
+
+use postrider_relay::{Columns, Position, Role};
 use tokio_postgres::types::Type;
 
-use super::compat::CANCEL_BY_ID;
+use super::compat::{CANCEL_BY_ID, wait_for_backlogs};
+use super::events::{EventFilter, unix_us, with_select_grants};
 use super::filter::{Condition, Filter};
-use super::quarantine_view::{ParkedEvent, document, event_json, query_quarantine, unreadable};
+use super::find::cancelled_us;
+use super::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json, query_quarantine, unreadable};
+use super::replay::control::has_active_relay;
 use super::requests::Withdrawal;
+use super::stored_events::IS_REPLAY;
 use crate::connect::admin::Admin;
-use crate::error::Error;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, Reason};
 use crate::preflight::schema_level::SchemaLevel;
+use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::position::position;
 use crate::sql::state::RowState::{Cancelled, Scheduled};
+use crate::sql::target::RelayTarget;
+use crate::{preflight, prune, source};
 
 const WHAT: &str = "list the scheduled events";
+
+/// How long [`count_unstored`] waits for a running relay before it searches the outbox, and again if it has found events there.
+const CATCH_UP_LIMITS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
 pub async fn scheduled_events(
@@ -38,6 +51,93 @@ pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, 
     let rows = query_quarantine(admin, WHAT, include_str!("scheduled/sample.sql"), &Condition::of_slot(slot))
         .await?;
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
+}
+
+/// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. A decision
+/// cannot reach their events. The outbox is searched only if the relay does not catch up.
+pub async fn count_unstored(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &Filter,
+) -> Result<u64, Error> {
+    // Only a stored event has a reason, an age and a position.
+    if !filter.reasons.is_empty() || filter.older_than.is_some() || !filter.positions.is_empty() {
+        return Ok(0);
+    }
+    let filter = EventFilter {
+        ids: filter.ids.clone(),
+        aggregates: filter.aggregates.clone(),
+        ..EventFilter::default()
+    };
+    let can_catch_up =
+        has_active_relay(admin, target).await? && preflight::inspect(admin, target).await?.gaps().is_empty();
+    if !can_catch_up {
+        return count_in_outbox(admin, target, columns, &filter).await;
+    }
+    let mut count = 0;
+    for limit in CATCH_UP_LIMITS {
+        let behind = wait_for_backlogs(admin, vec![target.slot().to_owned()], limit).await?;
+        count = if behind.is_empty() { 0 } else { count_in_outbox(admin, target, columns, &filter).await? };
+        if count == 0 {
+            break;
+        }
+    }
+    Ok(count)
+}
+
+async fn count_in_outbox(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &Columns,
+    filter: &EventFilter,
+) -> Result<u64, Error> {
+    let what = "look for unread scheduled events";
+    let point = match prune::own_published_xid(admin, target, false).await {
+        Ok(point) => Some(point),
+        // Without a usable slot, no row is known to be acknowledged.
+        Err(Error::Stop(problem)) if problem.reason != Reason::Rights => None,
+        Err(error) => return Err(error),
+    };
+    let (outboxes, mut count) = (source::outboxes(admin, target, columns).await?, 0);
+    for outbox in &outboxes {
+        let Some(due) = outbox.due_time() else { continue };
+        let is_passed = match point {
+            Some(point) => prune::passed_rows(admin, target, outbox, point).await?.condition,
+            None => "false".to_owned(),
+        };
+        let statement = format!(
+            "select count(*) from {} o
+             where {} and {due} > coalesce({}, '-infinity') and not {is_passed}
+               and ({} < coalesce({}, {})) is not true
+               and not exists (select from postrider.quarantine q where q.slot = $1 and {})",
+            outbox.from(),
+            filter.condition(outbox, columns),
+            outbox.written_time(),
+            cancelled_us(outbox),
+            unix_us(&due),
+            i64::MAX,
+            is_stored_copy(outbox)
+        );
+        source::create_helper_functions(admin, what, &statement).await?;
+        let slot = target.slot();
+        let rows = admin
+            .query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[(&slot, Type::TEXT)])
+            .await;
+        count += rows.map_err(|error| with_select_grants(admin, error, &outboxes))?[0].get::<_, i64>(0);
+    }
+    Ok(count.cast_unsigned())
+}
+
+/// An SQL condition that the quarantine row `q` holds the event of the outbox row `o`. If an id was used again, an older
+/// quarantine row belongs to the earlier event.
+fn is_stored_copy(outbox: &Outbox) -> String {
+    let Some(id) = outbox.part(Role::Id) else { return "false".to_owned() };
+    let inserted_us = outbox.inserted_us().unwrap_or_else(|| "null".to_owned());
+    format!(
+        "q.outbox_id = format('%s', {id}) and not {IS_REPLAY} and ({inserted_us} <= {}) is not false",
+        unix_us("q.committed_at")
+    )
 }
 
 /// The result of [`Cancellation::run`].

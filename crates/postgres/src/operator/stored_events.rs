@@ -20,7 +20,8 @@ use crate::sql::state::RowState::{Cancelled, Scheduled};
 use crate::sql::state::UNDELIVERED;
 
 /// The SQL condition that the row `q` is the copy that a replay has made.
-const IS_REPLAY: &str = "(q.replay_id is not null or q.headers::text like '%\"postrider_replay\"%')";
+pub(super) const IS_REPLAY: &str =
+    "(q.replay_id is not null or q.headers::text like '%\"postrider_replay\"%')";
 
 /// The SQL condition that the row `q` was erased. Release 0.2.0 recorded that only in `detail`.
 pub(super) const IS_ERASED: &str = "(q.cause is not distinct from 'erased' or q.detail = 'erased' and q.body is null and q.aggregate_id is null)";

@@ -66,13 +66,14 @@ pub(crate) struct Passed {
 ///
 /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
 pub async fn delivered_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-    passed_xid(admin, target, false).await
+    passed_xid(admin, target, false, CATCH_UP_TIMEOUT).await
 }
 
 async fn passed_xid(
     admin: &Admin,
     target: &RelayTarget,
     is_for_own_slot: bool,
+    limit: Duration,
 ) -> Result<DeliveredXid, Error> {
     let inspection = preflight::inspect(admin, target).await?;
     inspection.check(target)?;
@@ -96,7 +97,7 @@ async fn passed_xid(
         now.first().map(|row| (row.get("xid"), row.get("lsn"))).unwrap_or_default();
     let lsn = end.parse().map_err(|error| Error::outage(WHAT, error))?;
     admin.query(WHAT, Operation::Relay, WRITE_WAL, &[]).await?;
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let deadline = Instant::now() + limit;
     let slot = if is_for_own_slot { target.slot() } else { "" };
     while Instant::now() < deadline && admin.exists(WHAT, Operation::Relay, BEHIND, &[&end, slot]).await? {
         tokio::time::sleep(CATCH_UP_POLL).await;
@@ -116,14 +117,15 @@ pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result
     wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
 }
 
-/// Like [`published_xid`], but for the target's relay alone, which need not be running.
+/// Like [`published_xid`], but for the target's relay alone, which need not be running. Without `waits`, the result
+/// describes the relay's present position.
 pub(crate) async fn own_published_xid(
     admin: &Admin,
     target: &RelayTarget,
-    is_active: bool,
+    waits: bool,
 ) -> Result<DeliveredXid, Error> {
-    let limit = if is_active { CATCH_UP_TIMEOUT } else { Duration::ZERO };
-    wait_for_poller(admin, target, passed_xid(admin, target, true).await?, limit).await
+    let limit = if waits { CATCH_UP_TIMEOUT } else { Duration::ZERO };
+    wait_for_poller(admin, target, passed_xid(admin, target, true, limit).await?, limit).await
 }
 
 async fn wait_for_poller(

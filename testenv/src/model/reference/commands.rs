@@ -19,6 +19,10 @@ impl Model {
         };
         self.relays[name as usize].race_automatic_retry(&self.setup, &self.events, &mut self.choices);
         let selected = self.select_stored(command, name, selector)?;
+        if matches!(command, Command::Cancel | Command::Send) {
+            let is_caught_up = self.relay(name).is_caught_up();
+            self.expect_unstored_timers(name, selector, is_caught_up);
+        }
         let relay = &mut self.relays[name as usize];
         self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
         self.report.counts.push(("/events", selected.len()));
@@ -66,7 +70,7 @@ impl Model {
             (self.report.wait, self.report.fails) = (Wait::Briefly, true);
         } else {
             let is_retry = matches!(command, Command::Retry | Command::Send);
-            self.report.fails = is_retry && delivered < affected.len();
+            self.report.fails |= is_retry && delivered < affected.len();
             self.report.counts.extend([
                 ("/became/delivered", delivered),
                 ("/became/discarded", count(&[State::Discarded])),
@@ -80,6 +84,28 @@ impl Model {
             self.report.counts.push((quarantined, count(&[State::Quarantined])));
         }
         Ok(())
+    }
+
+    /// `scheduled cancel` and `send` must fail if they select a timer that the relay has not stored. While the relay is behind,
+    /// they cannot tell such a timer from one that it has sent or skipped but not acknowledged, so they may fail for that too.
+    pub(super) fn expect_unstored_timers(&mut self, name: RelayName, selector: Selector, is_caught_up: bool) {
+        if !matches!(selector, Selector::All | Selector::Id(_) | Selector::Aggregate(_)) {
+            return;
+        }
+        let is_selected = |item: &&Item| {
+            let event = &self.events[&item.event];
+            item.is_timed
+                && !item.is_replay
+                && event.has_row
+                && !event.is_cancelled
+                && is_match(event, selector)
+        };
+        let states: Vec<_> =
+            self.relay(name).items.iter().filter(is_selected).map(|item| item.state).collect();
+        let is_unread = states.iter().any(|state| matches!(state, State::Unread | State::Missed));
+        let is_unclear = !is_caught_up
+            && states.iter().any(|state| matches!(state, State::Delivered | State::Dropped | State::Skipped));
+        self.report.fails |= is_unread || is_unclear && self.choices.either();
     }
 
     /// The indexes of the items that match `selector` and to whose state `command` applies.

@@ -66,6 +66,9 @@ impl Model {
             }
             Activity::Takeover => {
                 self.decide(decision, name, selector)?;
+                if decision == Decision::Cancel {
+                    self.expect_unstored_timers(name, selector, false);
+                }
                 self.change_relay(RelayAction::Takeover, name)?;
             }
             Activity::Drain(route) => {

@@ -9,7 +9,7 @@ use postrider_relay::OperatorAction;
 use serde::Serialize;
 
 use super::{PAGE_ROWS, aggregate, connect_for, request};
-use crate::cli::Scheduled;
+use crate::cli::{RequestArgs, Scheduled};
 use crate::commands::{exit_code, failure, remap, unconfirmed};
 use crate::config::{Config, build};
 use crate::output::table::{Table, count, escape_or_dash, or_dash, size_cell};
@@ -28,25 +28,16 @@ pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::R
     };
     let admin = connect_for(config, &filter).await?;
     preflight::require_current_schema(&admin).await?;
-    let target = build::target(config)?;
-    if !operator::has_active_relay(&admin, &target).await? {
+    if !operator::has_active_relay(&admin, &build::target(config)?).await? {
         notice(
             "no relay is active, so this omits the events that were written since it stopped; postrider find shows them",
         );
     }
     match command {
         Scheduled::List { limit, output, .. } => list(&admin, slot, &filter, *limit, output.json).await,
-        Scheduled::Cancel { yes, output, .. } => cancel(&admin, &target, &filter, *yes, output.json).await,
+        Scheduled::Cancel { yes, output, .. } => cancel(&admin, config, &filter, *yes, output.json).await,
         Scheduled::Remap { output, .. } => rebuild(&admin, config, &filter, output.json).await,
-        Scheduled::Send(args) => {
-            SubmittedRequest::check_possible(&admin, &target).await?;
-            let submitted = operator::send_scheduled(&admin, slot, &filter).await?;
-            if submitted.commands.is_empty() && !args.output.json {
-                print("nothing to send: no such event is scheduled\n")?;
-                return Ok(ExitCode::SUCCESS);
-            }
-            request::report(&admin, OperatorAction::Retry, &submitted, args).await
-        }
+        Scheduled::Send(args) => send(&admin, config, &filter, args).await,
     }
 }
 
@@ -132,30 +123,61 @@ struct CancelJson {
     cancelled: u64,
 }
 
-async fn cancel(
+/// The result of cancelling the events that were stored at one moment.
+#[derive(Default)]
+struct Attempt {
+    events: u64,
+    cancelled: u64,
+    /// The number of due events for which the relay has not confirmed the cancellation.
+    uncertain: u64,
+}
+
+async fn cancel_stored(
     admin: &Admin,
     target: &RelayTarget,
+    filter: &Filter,
+    dry_run: bool,
+) -> anyhow::Result<Attempt> {
+    let slot = target.slot();
+    let Cancellation { events, cancelled, due, withdrawal } =
+        Cancellation::run(admin, slot, filter, dry_run).await?;
+    let mut attempt = Attempt { events, cancelled, uncertain: 0 };
+    if !due.is_empty() {
+        if !withdrawal.wait(admin, target, WITHDRAW_TIMEOUT).await?.is_empty() {
+            attempt.uncertain = due.len() as u64;
+        }
+        // The relay marks the row of an event that it has delivered. Before release 0.4, it deleted the row.
+        let rows = operator::stored_events_at(admin, slot, &due).await?;
+        let stopped = rows.iter().filter(|row| row.event.state != RowState::Delivered.as_str()).count();
+        attempt.cancelled -= (due.len() - stopped) as u64;
+    }
+    Ok(attempt)
+}
+
+async fn cancel(
+    admin: &Admin,
+    config: &Config,
     filter: &Filter,
     yes: bool,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let slot = target.slot();
-    let Cancellation { events, mut cancelled, due, withdrawal } =
-        Cancellation::run(admin, slot, filter, !yes).await?;
-    let mut is_certain = true;
-    if !due.is_empty() {
-        is_certain = withdrawal.wait(admin, target, WITHDRAW_TIMEOUT).await?.is_empty();
-        // The relay marks the row of an event that it has delivered. Before release 0.4, it deleted the row.
-        let rows = operator::stored_events_at(admin, slot, &due).await?;
-        let stopped = rows.iter().filter(|row| row.event.state != RowState::Delivered.as_str()).count();
-        cancelled -= (due.len() - stopped) as u64;
-    }
+    let target = build::target(config)?;
+    // The stored events are cancelled at once, because they may fall due. The second attempt finds those that the relay
+    // has stored while the command waited for it.
+    let first = if yes { cancel_stored(admin, &target, filter, false).await? } else { Attempt::default() };
+    let missed = describe_unstored(admin, config, &target, filter).await;
+    let second = cancel_stored(admin, &target, filter, !yes).await?;
+    let (events, cancelled) = (first.events + second.events, first.cancelled + second.cancelled);
+    let uncertain = first.uncertain + second.uncertain;
     if json {
         print_json(&CancelJson { events, cancelled })?;
-    } else if events == 0 {
+    } else if events == 0 && missed.is_none() {
         print("nothing to cancel: no such event is scheduled\n")?;
     } else if yes {
         print(&format!("cancelled {}\n", count(cancelled, "event")))?;
+    }
+    if let Some(missed) = &missed {
+        notice(missed);
     }
     Ok(if events > 0 && !yes {
         unconfirmed(&format!(
@@ -164,13 +186,53 @@ async fn cancel(
         ))
     } else if cancelled < events {
         failure(&format!("the cancellation came too late for {}", count(events - cancelled, "event")))
-    } else if !is_certain {
+    } else if uncertain > 0 {
         failure(&format!(
             "the relay has not confirmed the cancellation, so it may still send {} whose time had come; see postrider \
              status, and postrider find for the result",
-            count(due.len() as u64, "event")
+            count(uncertain, "event")
         ))
     } else {
-        ExitCode::SUCCESS
+        exit_code(missed.is_none())
     })
+}
+
+async fn send(
+    admin: &Admin,
+    config: &Config,
+    filter: &Filter,
+    args: &RequestArgs,
+) -> anyhow::Result<ExitCode> {
+    let target = build::target(config)?;
+    SubmittedRequest::check_possible(admin, &target).await?;
+    let missed = describe_unstored(admin, config, &target, filter).await;
+    let submitted = operator::send_scheduled(admin, target.slot(), filter).await?;
+    let mut code = ExitCode::SUCCESS;
+    if !submitted.commands.is_empty() || args.output.json {
+        code = request::report(admin, OperatorAction::Retry, &submitted, args).await?;
+    } else if missed.is_none() {
+        print("nothing to send: no such event is scheduled\n")?;
+    }
+    Ok(missed.map_or(code, |missed| failure(&missed)))
+}
+
+/// Returns a message if the command may miss selected events because the relay has not stored them. A failed search does not
+/// stop the command, because its decision about the stored events must hold anyway.
+async fn describe_unstored(
+    admin: &Admin,
+    config: &Config,
+    target: &RelayTarget,
+    filter: &Filter,
+) -> Option<String> {
+    match operator::count_unstored(admin, target, &config.outbox.columns(), filter).await {
+        Ok(0) => None,
+        Ok(events) => Some(format!(
+            "the command has not reached {} that the relay has neither stored nor acknowledged; repeat it when the relay has \
+             caught up (see postrider status), or cancel by id with the SQL function postrider.cancel",
+            count(events, "selected event")
+        )),
+        Err(error) => {
+            Some(format!("the command may have missed events that the relay has not stored: {error}"))
+        }
+    }
 }

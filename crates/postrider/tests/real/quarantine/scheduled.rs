@@ -103,6 +103,44 @@ async fn operators_list_send_and_cancel_pending_events() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_command_fails_if_it_cannot_reach_an_unread_event() -> Result<()> {
+    let env = TestEnv::new("unread timer").await?;
+    let operator = operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_message(&schedule(&env, "fired", "2 seconds").await?).await?;
+    // The command waits for a running relay to store the event.
+    schedule(&env, "new", "1 day").await?;
+    let (printed, _) = expect(&operator, "scheduled cancel --all --yes", 0).await?;
+    assert_eq!(printed, "cancelled 1 event\n");
+    for aggregate in ["stored", "other"] {
+        schedule(&env, aggregate, "1 day").await?;
+    }
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    env.wait_slot_free().await?;
+
+    let unread = schedule(&env, "unread", "1 day").await?;
+    env.execute(&format!("select postrider.cancel({})", emit("other", "1 day"))).await?;
+    env.execute("select postrider.emit('order', 'other', 'placed', '{}')").await?;
+    expect(&operator, "scheduled cancel --aggregate order/other --yes", 0).await?;
+    for (command, result) in [
+        (format!("cancel --id {unread}"), ""),
+        (format!("cancel --id {unread} --yes"), "cancelled 0 events\n"),
+        ("send --aggregate order/unread".to_owned(), ""),
+        ("cancel --aggregate order/unread --aggregate order/stored --yes".to_owned(), "cancelled 1 event\n"),
+    ] {
+        let (printed, stderr) = expect(&operator, &format!("scheduled {command}"), 1).await?;
+        assert_eq!(printed, result);
+        assert!(stderr.contains("has not reached 1 selected event"), "{stderr}");
+    }
+
+    let mut relay = env.start_relay().await?;
+    let (printed, _) = expect(&operator, "scheduled cancel --all --yes", 0).await?;
+    assert_eq!(printed, "cancelled 1 event\n");
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn sending_an_event_that_is_already_at_the_broker_does_not_repeat_it() -> Result<()> {
     for is_routed in [true, false] {
         let mut env = TestEnv::new("send when due").await?;
