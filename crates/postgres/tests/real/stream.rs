@@ -27,6 +27,8 @@ async fn a_transaction_arrives_as_frames() -> Result<()> {
         loop {
             match stream.next().await? {
                 Frame::Keepalive { .. } => {}
+                // PostgreSQL 14 also sends the transactions that change no published table.
+                Frame::Commit { .. } if frames.len() == 1 => frames.clear(),
                 frame @ Frame::Commit { .. } => return Ok::<_, Error>(frame),
                 frame => frames.push(frame),
             }
@@ -108,7 +110,7 @@ async fn a_report_moves_the_slot_and_the_drain_is_recorded() -> Result<()> {
             Frame::Change(bytes) if bytes[0] == b'I' => {
                 texts.push(String::from_utf8_lossy(&bytes).into_owned());
             }
-            Frame::Commit { .. } => break,
+            Frame::Commit { .. } if !texts.is_empty() => break,
             _ => {}
         }
     }
