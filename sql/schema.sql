@@ -825,7 +825,7 @@ begin
             'occurred_at', to_char(o.occurred_at at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')))
     from postrider.outbox o, to_json(o) j, lateral (
         select (j ->> 'due_at')::timestamptz as due,
-            coalesce(timestamptz 'epoch' + (j ->> 'insert_order' || ' microseconds')::interval, o.occurred_at) as written) t
+            coalesce(timestamptz 'epoch' + (j ->> 'insert_order')::bigint * interval '1 microsecond', o.occurred_at) as written) t
     order by 1;
 end
 $$;

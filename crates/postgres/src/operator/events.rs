@@ -237,7 +237,7 @@ pub async fn resolve_time(admin: &Admin, text: &str, ago_s: u64) -> Result<Resul
     let statement = format!(
         r#"select case when t between '0001-01-01' and '9999-12-31' then
              regexp_replace(to_char(t, 'YYYY-MM-DD"T"HH24:MI:SS.US'), '\.?0*$', '') || 'Z' else t::text end, {is_unclear}
-           from (select $1::timestamptz - interval '{ago_s} seconds') given (t)"#
+           from (select $1::timestamptz - {ago_s} * interval '1 second') given (t)"#
     );
     match admin.query("read the time", Operation::Operate, &statement, &[text]).await {
         Ok(rows) if rows[0].get(1) => Ok(Err(

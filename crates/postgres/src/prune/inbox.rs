@@ -12,6 +12,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::sql::quote::interval_text;
 
 /// Selects the inbox rows to prune.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +28,7 @@ pub struct Prunable {
 
 impl Prunable {
     fn age(&self) -> String {
-        format!("{} seconds", self.older_than.as_secs())
+        interval_text(self.older_than)
     }
 }
 

@@ -21,7 +21,7 @@ use crate::error::{Error, FatalProblem, Reason, mentions};
 use crate::preflight::untrusted_code::Access;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::source::backfill::selection::PublishedColumn;
-use crate::sql::quote::quoted;
+use crate::sql::quote::{interval_text, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
 
@@ -198,7 +198,7 @@ async fn drop_partitions(
     retention: &Retention,
     pruned: &mut Pruned,
 ) -> Result<(), Error> {
-    let age = format!("{} seconds", retention.older_than.as_secs());
+    let age = interval_text(retention.older_than);
     loop {
         let parameters = [age.as_str(), target.slot()];
         let found = if target.archive().is_some() {

@@ -23,6 +23,11 @@ pub(crate) fn literal(text: &str) -> String {
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
+/// Formats whole seconds as the input of an `interval`. Before PostgreSQL 15, each number in that text must fit into 32 bits.
+pub(crate) fn interval_text(duration: std::time::Duration) -> String {
+    format!("{} hours {} seconds", duration.as_secs() / 3600, duration.as_secs() % 3600)
+}
+
 /// Quotes each item, and builds an SQL array of type `text[]`.
 pub(crate) fn text_array(items: impl IntoIterator<Item: ToString>) -> String {
     format!("array[{}]::text[]", comma_list(items.into_iter().map(|item| literal(&item.to_string()))))

@@ -149,3 +149,8 @@ export class Pool {
     await within(5000, client.end()).catch(() => client.connection.stream.destroy());
   }
 }
+
+/** Formats a duration as an `interval`. Before PostgreSQL 15, each number in that text must fit into 32 bits. */
+export function interval(ms: number): string {
+  return `${Math.trunc(ms / 3_600_000)} hours ${(ms % 3_600_000).toFixed(3)} ms`;
+}

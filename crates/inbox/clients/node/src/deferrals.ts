@@ -1,7 +1,7 @@
 /** Calls the functions of inbox_deferred.sql, which has the rules for deferred messages. */
 
 import type { Calls } from './calls';
-import { isConflict, sqlstate } from './database';
+import { interval, isConflict, sqlstate } from './database';
 import { describe } from './errors';
 import { aggregateOf, type Inbox, positionOf, storable, usableId } from './inbox';
 import { decodeMessage } from './properties';
@@ -59,7 +59,7 @@ export class Deferrals<T> {
     if (typeof queue !== 'string' || Buffer.byteLength(queue) > 255 || queue.includes('\0')) {
       throw new TypeError('queue must be a text of at most 255 bytes');
     }
-    this.retryFor = `${Math.ceil(Math.min(retryForMs, LONGEST_MS))} ms`;
+    this.retryFor = interval(Math.ceil(Math.min(retryForMs, LONGEST_MS)));
   }
 
   /** Tries once to store a delivery. The job is then stored, or has an outcome or the time of its next try. */

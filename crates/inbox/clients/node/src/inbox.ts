@@ -2,7 +2,7 @@
 
 import { createHash } from 'node:crypto';
 import type { ClientBase, Pool } from 'pg';
-import { fetch, type Statement } from './database';
+import { fetch, interval, type Statement } from './database';
 import { describeFailure, EarlyError, MismatchError, PoisonError, unexpected, wellFormed } from './errors';
 import { asQueryable, autocommits, type Transaction } from './orms';
 
@@ -95,7 +95,7 @@ export async function begin(
   const key = [consumer, validId(message), source];
   const query = `select verdict, fence::int
     from postrider.inbox_begin($1, $2, $3, content_sha256 => decode($4, 'hex'), lease => $5)`;
-  const { verdict, fence } = (await client.query(query, [...key, hash(message), `${leaseMs} ms`])).rows[0];
+  const { verdict, fence } = (await client.query(query, [...key, hash(message), interval(leaseMs)])).rows[0];
   shouldProcess(verdict);
   const update = async (on: ClientBase | Pool, call: string, argument: string, value?: string) => {
     const text = `select postrider.${call}($1, $2, source => $3, fence => $4, ${argument} => $5)`;
@@ -106,7 +106,7 @@ export async function begin(
     fence,
     complete: (on, outcome) => update(on, 'inbox_complete', 'outcome', outcome),
     fail: (on, error) => update(on, 'inbox_fail', 'error', describeFailure(error)),
-    extend: (on, ms) => update(on, 'inbox_extend', 'lease', `${ms} ms`),
+    extend: (on, ms) => update(on, 'inbox_extend', 'lease', interval(ms)),
   };
 }
 

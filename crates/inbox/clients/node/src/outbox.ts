@@ -1,6 +1,6 @@
 import { escapeIdentifier } from 'pg';
 import { currentCause } from './causation';
-import { fetch, type Queryable } from './database';
+import { fetch, interval, type Queryable } from './database';
 import { asQueryable, autocommits, type Transaction } from './orms';
 import { traceparent } from './tracing';
 import { aggregateText, asText, checkedHeaders, checkTime, toJson } from './values';
@@ -84,7 +84,7 @@ async function write(client: Transaction, call: 'emit' | 'schedule', event: Outb
     causationId,
     // Older schemas do not have the argument due_at.
     dueAt: dueAt ?? undefined,
-    delayMs: delayMs == null ? undefined : `${delayMs.toFixed(3)} ms`,
+    delayMs: delayMs == null ? undefined : interval(delayMs),
     traceparent: event.traceparent ?? traceparent(),
   };
   const fields = Object.entries(complete).filter(([, value]) => value !== undefined);

@@ -225,8 +225,8 @@ test('a payload keeps big integers, and a delay uses the clock of the database',
   const db = await connect(t);
   await db.query('begin');
   const payload = { cents: -(2n ** 64n), at: new Date(0) };
-  const id = await schedule(db, { ...placed, payload, delayMs: 3_600_000 });
-  const query = `select payload::text, due_at - interval '1 hour' between now() and clock_timestamp() as due
+  const id = await schedule(db, { ...placed, payload, delayMs: 720 * 3_600_000 + 1500 });
+  const query = `select payload::text, due_at - interval '720:00:01.5' between now() and clock_timestamp() as due
     from postrider.outbox where id = $1`;
   assert.deepEqual((await db.query(query, [id])).rows, [
     { payload: '{"cents":-18446744073709551616,"at":"1970-01-01T00:00:00.000Z"}', due: true },

@@ -5,7 +5,7 @@ select c.relkind = 'p' as is_partitioned,
   exists (select from pg_index i join pg_class x on x.oid = i.indexrelid join pg_am m on m.oid = x.relam
     where i.indrelid = c.oid and i.indkey[0] = a.attnum and i.indisvalid and i.indpred is null
       and m.amname in ('btree', 'brin')) as is_indexed,
-  (now() - ($4 || ' seconds')::interval)::text as cutoff,
+  (now() - $4::text::bigint * interval '1 second')::text as cutoff,
   current_setting('track_commit_timestamp') = 'on' as tracks_commits,
   c.relkind = 'p' and n.nspname = 'postrider' and c.relname = 'outbox' and exists (select from pg_proc f
     where f.pronamespace = n.oid and f.proname = 'drop_outbox_partition') as daily_partitions,

@@ -266,7 +266,7 @@ impl Outbox {
     /// The time of the insert if the table records it, and otherwise the event's timestamp. Needs [`FUNCTIONS`].
     pub(crate) fn written_time(&self) -> String {
         let inserted = self.inserted_us().map(|us| {
-            format!("case when {us} between 0 and 2e17 then timestamptz 'epoch' + ({us} || ' microseconds')::interval end")
+            format!("case when {us} between 0 and 2e17 then timestamptz 'epoch' + {us} * interval '1 microsecond' end")
         });
         let time = self.time().map(|time| format!("({time})::timestamptz"));
         format!(

@@ -224,3 +224,17 @@ async fn a_limit_selects_the_last_events_in_sending_order() -> Result<()> {
     }
     Ok(())
 }
+
+/// PostgreSQL 14 cannot parse an interval of that many seconds.
+#[tokio::test]
+async fn an_age_of_a_century_is_accepted() -> Result<()> {
+    let env = TestEnv::new("century").await?;
+    let id = env.text("select postrider.emit('order', '1', 'placed', '{}')::text").await?;
+    let (printed, _) = expect(&env.admin, "find --since 36500d", 0).await?;
+    assert!(printed.contains(&id), "{printed}");
+    expect(&env.admin, "init --inbox", 0).await?;
+    for command in ["prune", "inbox prune"] {
+        expect(&env.admin, &format!("{command} --older-than 36500d --yes"), 0).await?;
+    }
+    Ok(())
+}
