@@ -50,7 +50,7 @@ impl Commits {
     }
 
     /// Reads every commit since [`Self::watch`] (pgoutput's message `C`: PostgreSQL manual, "Logical Replication
-    /// Message Formats").
+    /// Message Formats"). Empty transactions, which PostgreSQL 14 also sends, are left out.
     pub async fn read(sql: &Client, slot: &str, publication: &str) -> Result<Self> {
         if !polled_slots(sql).await?.is_empty() {
             let query = "select xid::xid::text::oid, '0/0'::pg_lsn + max(seq), '0/1'::pg_lsn + max(seq)
@@ -64,9 +64,10 @@ impl Commits {
         let rows = sql
             .query(
                 "select xid::text, data
-                   from pg_logical_slot_peek_binary_changes($1::text, null, null,
-                        'proto_version', '1', 'publication_names', $2::text)
-                  where get_byte(data, 0) = ascii('C')",
+                   from (select xid, data, lag(get_byte(data, 0)) over (order by ordinality) as previous
+                           from pg_logical_slot_peek_binary_changes($1::text, null, null,
+                                'proto_version', '1', 'publication_names', $2::text) with ordinality) message
+                  where get_byte(data, 0) = ascii('C') and previous <> ascii('B')",
                 &[&slot, &publication],
             )
             .await
