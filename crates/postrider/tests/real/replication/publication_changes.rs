@@ -70,6 +70,10 @@ const ALTERATIONS: [Alteration; 6] = [
 
 async fn check(alteration: &Alteration) -> Result<()> {
     let mut env = TestEnv::new(alteration.what).await?;
+    // Row filters and column lists were added in PostgreSQL 15.
+    if ["row filter", "column list"].contains(&alteration.what) && env.postgres_version().await? < 15 {
+        return Ok(());
+    }
     // The default interval gives the server time to skip the event before the next check.
     env.program = env.program.clone().set("postgres.report_every_ms", "1000");
     let name = |text: &str| text.replace("{p}", env.name());
