@@ -198,7 +198,8 @@ impl Skipped<'_> {
 ///
 /// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them or a recorded
 /// range covers them. The catalog row of `ctid` is written only when its table is created. A range that was recorded for
-/// empty tables skips nothing, even if a restore has given rows new transaction ids within it.
+/// empty tables skips nothing, even if a restore has given rows new transaction ids within it. A restore into another
+/// cluster can also give a skipped row an id below its range.
 fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (
@@ -206,11 +207,12 @@ fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
              union all
              select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]' from pg_attribute a
              where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s
-           where r.slot = {} and coalesce(s.relation, o.tableoid) = o.tableoid and {xid} >= s.from
+           where r.slot = {} and coalesce(s.relation, o.tableoid) = o.tableoid and ({xid} >= s.from or {is_restored})
              and s.empty is not true and ({xid} < s.to
                or coalesce({time} <= coalesce(s.at, case when s.from = 0 then r.created_at end), {})))"#,
         literal(slot),
         may_have_changed(slot, outbox),
+        is_restored = may_be_restored(),
         schema_xid = full_xid("a.xmin"),
         xid = full_xid("o.xmin"),
         time = event_time(outbox),
@@ -218,20 +220,27 @@ fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
 }
 
 /// An SQL condition that holds if the row `o` may have been updated or rewritten. It relies on the statistics, which show an
-/// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restore loads
-/// the rows before it creates the indexes, so a row that is older than all indexes of its table also counts as changed.
+/// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restored row
+/// therefore also counts as changed.
 fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
     format!(
         "(pg_stat_get_tuples_updated(o.tableoid) > 0 or not current_setting('track_counts')::boolean
           or exists (select from postrider.table_history(o.tableoid) h where h.stored > h.created and h.stored >= {xid})
-          or (select min({}) from pg_index x where x.indrelid = o.tableoid) >= {xid}
+          or {}
           or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver))
             > coalesce({}, (select created_at from postrider.relay where slot = {}))) is true",
-        full_xid("x.xmin"),
+        may_be_restored(),
         event_time(outbox),
         literal(slot),
         xid = full_xid("o.xmin"),
     )
+}
+
+/// An SQL condition that holds if the row `o` is older than all indexes of its table. The restore of a dump loads the rows
+/// before it creates the indexes.
+fn may_be_restored() -> String {
+    let (index, row) = (full_xid("x.xmin"), full_xid("o.xmin"));
+    format!("(select min({index}) from pg_index x where x.indrelid = o.tableoid) >= {row}")
 }
 
 fn event_time(outbox: &Outbox) -> String {

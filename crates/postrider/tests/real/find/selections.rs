@@ -113,6 +113,24 @@ async fn a_replay_that_the_slot_skips_is_not_reported_as_delivered() -> Result<(
 }
 
 #[tokio::test]
+async fn a_skipped_row_stays_unknown_if_a_restore_lowers_its_transaction_id() -> Result<()> {
+    let env = on_source("skipped restored", Source::Wal).await?;
+    emit(&env, "1", "placed", "").await?;
+    expect(&env.admin, "slot advance --to end --yes", 0).await?;
+    // This is the state after a dump of a busier cluster was restored: the range is far ahead, and the index is new.
+    env.execute(
+        r#"update postrider.relay
+           set skipped = (select jsonb_agg(s || '{"from": 900000000, "to": 900000100}') from jsonb_array_elements(skipped) s);
+           alter table postrider.outbox drop constraint outbox_pkey, add primary key (id)"#,
+    )
+    .await?;
+    let found = find(&env.admin, "--all").await?;
+    assert_eq!(found[0]["state"], "unknown");
+    assert!(found[0]["detail"].as_str().is_some_and(|detail| detail.contains("skipped")), "{found:?}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_relay_of_release_0_1_gets_no_request_that_it_would_misread() -> Result<()> {
     tokio::try_join!(Box::pin(refuse_queue(Source::Wal)), Box::pin(refuse_queue(Source::Polling))).map(drop)
 }
