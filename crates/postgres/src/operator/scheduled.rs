@@ -25,7 +25,8 @@ use crate::{preflight, prune, source};
 
 const WHAT: &str = "list the scheduled events";
 
-/// How long [`count_unstored`] waits for a running relay before it searches the outbox, and again if it has found events there.
+/// How long [`count_unstored`] waits for a running relay before it searches the outbox. If the search finds events, it waits
+/// for the second duration and searches again.
 const CATCH_UP_LIMITS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
@@ -53,15 +54,15 @@ pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, 
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
 }
 
-/// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. A decision
-/// cannot reach their events. The outbox is searched only if the relay does not catch up.
+/// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. The commands
+/// cannot cancel or send these events. This searches the outbox only if the relay is stopped, behind or has a gap.
 pub async fn count_unstored(
     admin: &Admin,
     target: &RelayTarget,
     columns: &Columns,
     filter: &Filter,
 ) -> Result<u64, Error> {
-    // Only a stored event has a reason, an age and a position.
+    // --reason, --older-than and --position match columns of the quarantine table, so they cannot select an unstored event.
     if !filter.reasons.is_empty() || filter.older_than.is_some() || !filter.positions.is_empty() {
         return Ok(0);
     }

@@ -117,8 +117,8 @@ pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result
     wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
 }
 
-/// Like [`published_xid`], but for the target's relay alone, which need not be running. Without `waits`, the result
-/// describes the relay's present position.
+/// Like [`published_xid`], but for the target's relay alone, which need not be running. If `waits` is false, this does
+/// not wait for the relay to catch up.
 pub(crate) async fn own_published_xid(
     admin: &Admin,
     target: &RelayTarget,

@@ -81,7 +81,8 @@ impl Model {
                 relay.disconnect(Process::Lost);
                 let is_wal = self.setup.source == Source::Wal;
                 for item in relay.items.iter_mut().filter(|item| item.state == State::Unread) {
-                    // These survive only with polling, and only if the recovery keeps their captured rows.
+                    // An unread replay or discarded follower is lost with a slot. With polling, it remains if the recovery
+                    // keeps its captured row. The manual does not say when that happens.
                     determined(!item.is_replay, "losing the slot with an unread replay")?;
                     determined(is_wal || !item.is_discarded, "losing the trigger with a discarded follower")?;
                     (item.state, item.is_discarded) = (State::Missed, false);
@@ -108,7 +109,7 @@ impl Model {
                 self.recover(name)?;
             }
             (RelayAction::AutoRecover, Process::Lost) => {
-                // The manual leaves these cases to an operator.
+                // With `outbox.only` or many events, the manual requires an operator to run `recover`.
                 possible(!self.setup.has(Feature::Filter) && self.events.len() < 100)?;
                 self.recover(name)?;
             }
