@@ -41,7 +41,7 @@ pub use replay::{parked_replay_rows, plan_replay_of, submit_replay_rows};
 pub use requests::{
     check_relay_reads_requests, event_results, request_progress, result_counts, send_scheduled, submit,
 };
-pub use scheduled::{count_unstored, sample_pending, scheduled_events};
+pub use scheduled::{Unstored, count_unstored, sample_pending, scheduled_events};
 pub use stored_events::{retried_positions, stored_events_at};
 pub use table_sample::{describe_table, read_last_rows, read_recent_rows};
 

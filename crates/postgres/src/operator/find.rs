@@ -10,7 +10,7 @@ use super::replay::control::has_active_relay;
 use super::stored_events::{StoredEvent, stored_events};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Error, FatalProblem};
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::schema_level::SchemaLevel;
@@ -87,11 +87,7 @@ pub async fn find_events(
     preflight::require_current_schema(admin).await?;
     let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
     let is_active = has_active_relay(admin, target).await?;
-    let point = match prune::own_published_xid(admin, target, is_active).await {
-        Ok(point) => Ok(point),
-        Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Err(*problem),
-        Err(error) => return Err(error),
-    };
+    let point = prune::own_published_xid(admin, target, is_active).await?;
     let mut passed = std::collections::BTreeMap::new();
     for outbox in &outboxes {
         if let Ok(point) = point {

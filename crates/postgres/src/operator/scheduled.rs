@@ -15,7 +15,7 @@ use super::requests::Withdrawal;
 use super::stored_events::IS_REPLAY;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason};
+use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::position::position;
@@ -54,37 +54,49 @@ pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, 
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
 }
 
+/// The result of [`count_unstored`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Unstored {
+    /// The number of events.
+    pub events: u64,
+    /// Whether the relay has a gap. No row after its start counts as acknowledged, even if the relay has sent it.
+    pub has_gap: bool,
+}
+
 /// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. The commands
-/// cannot cancel or send these events. This searches the outbox only if the relay is stopped, behind or has a gap.
+/// cannot cancel or send these events. Rows whose time has come are counted only with `includes_due`.
+///
+/// This searches the outbox only if the relay is stopped, behind or has a gap.
 pub async fn count_unstored(
     admin: &Admin,
     target: &RelayTarget,
     columns: &Columns,
     filter: &Filter,
-) -> Result<u64, Error> {
+    includes_due: bool,
+) -> Result<Unstored, Error> {
     // --reason, --older-than and --position match columns of the quarantine table, so they cannot select an unstored event.
     if !filter.reasons.is_empty() || filter.older_than.is_some() || !filter.positions.is_empty() {
-        return Ok(0);
+        return Ok(Unstored::default());
     }
     let filter = EventFilter {
         ids: filter.ids.clone(),
         aggregates: filter.aggregates.clone(),
         ..EventFilter::default()
     };
-    let can_catch_up =
-        has_active_relay(admin, target).await? && preflight::inspect(admin, target).await?.gaps().is_empty();
-    if !can_catch_up {
-        return count_in_outbox(admin, target, columns, &filter).await;
+    let search = || count_in_outbox(admin, target, columns, &filter, includes_due);
+    let has_gap = !preflight::inspect(admin, target).await?.gaps().is_empty();
+    if has_gap || !has_active_relay(admin, target).await? {
+        return Ok(Unstored { events: search().await?, has_gap });
     }
-    let mut count = 0;
+    let mut events = 0;
     for limit in CATCH_UP_LIMITS {
         let behind = wait_for_backlogs(admin, vec![target.slot().to_owned()], limit).await?;
-        count = if behind.is_empty() { 0 } else { count_in_outbox(admin, target, columns, &filter).await? };
-        if count == 0 {
+        events = if behind.is_empty() { 0 } else { search().await? };
+        if events == 0 {
             break;
         }
     }
-    Ok(count)
+    Ok(Unstored { events, has_gap })
 }
 
 async fn count_in_outbox(
@@ -92,29 +104,26 @@ async fn count_in_outbox(
     target: &RelayTarget,
     columns: &Columns,
     filter: &EventFilter,
+    includes_due: bool,
 ) -> Result<u64, Error> {
     let what = "look for unread scheduled events";
-    let point = match prune::own_published_xid(admin, target, false).await {
-        Ok(point) => Some(point),
-        // Without a usable slot, no row is known to be acknowledged.
-        Err(Error::Stop(problem)) if problem.reason != Reason::Rights => None,
-        Err(error) => return Err(error),
-    };
+    let point = prune::own_published_xid(admin, target, false).await?;
     let (outboxes, mut count) = (source::outboxes(admin, target, columns).await?, 0);
     for outbox in &outboxes {
         let Some(due) = outbox.due_time() else { continue };
         let is_passed = match point {
-            Some(point) => prune::passed_rows(admin, target, outbox, point).await?.condition,
-            None => "false".to_owned(),
+            Ok(point) => prune::passed_rows(admin, target, outbox, point).await?.condition,
+            // Without a usable slot, no row is known to be acknowledged.
+            Err(_) => "false".to_owned(),
         };
+        let earliest = if includes_due { outbox.written_time() } else { "now()".to_owned() };
         let statement = format!(
             "select count(*) from {} o
-             where {} and {due} > coalesce({}, '-infinity') and not {is_passed}
+             where {} and {due} > coalesce({earliest}, '-infinity') and not {is_passed}
                and ({} < coalesce({}, {})) is not true
                and not exists (select from postrider.quarantine q where q.slot = $1 and {})",
             outbox.from(),
             filter.condition(outbox, columns),
-            outbox.written_time(),
             cancelled_us(outbox),
             unix_us(&due),
             i64::MAX,

@@ -9,7 +9,7 @@ use tokio_postgres::types::{PgLsn, Type};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::full_xid;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::outbox_table::Outbox;
@@ -118,14 +118,19 @@ pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result
 }
 
 /// Like [`published_xid`], but for the target's relay alone, which need not be running. If `waits` is false, this does
-/// not wait for the relay to catch up.
+/// not wait for the relay to catch up. The inner error is the reason why the relay's position proves nothing.
 pub(crate) async fn own_published_xid(
     admin: &Admin,
     target: &RelayTarget,
     waits: bool,
-) -> Result<DeliveredXid, Error> {
+) -> Result<Result<DeliveredXid, FatalProblem>, Error> {
     let limit = if waits { CATCH_UP_TIMEOUT } else { Duration::ZERO };
-    wait_for_poller(admin, target, passed_xid(admin, target, true, limit).await?, limit).await
+    let point =
+        async { wait_for_poller(admin, target, passed_xid(admin, target, true, limit).await?, limit).await };
+    match point.await {
+        Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Ok(Err(*problem)),
+        point => point.map(Ok),
+    }
 }
 
 async fn wait_for_poller(

@@ -21,7 +21,7 @@ impl Model {
         let selected = self.select_stored(command, name, selector)?;
         if matches!(command, Command::Cancel | Command::Send) {
             let is_caught_up = self.relay(name).is_caught_up();
-            self.expect_unstored_timers(name, selector, is_caught_up);
+            self.expect_unstored_timers(command, name, selector, is_caught_up);
         }
         let relay = &mut self.relays[name as usize];
         self.touched = selected.iter().map(|&at| relay.items[at].event.0).collect();
@@ -88,7 +88,14 @@ impl Model {
 
     /// `scheduled cancel` and `send` must fail if they select a timer that the relay has not stored. While the relay is behind,
     /// they cannot tell such a timer from one that it has sent or skipped but not acknowledged, so they may fail for that too.
-    pub(super) fn expect_unstored_timers(&mut self, name: RelayName, selector: Selector, is_caught_up: bool) {
+    /// `send` does not select a timer that is due.
+    pub(super) fn expect_unstored_timers(
+        &mut self,
+        command: Command,
+        name: RelayName,
+        selector: Selector,
+        is_caught_up: bool,
+    ) {
         if !matches!(selector, Selector::All | Selector::Id(_) | Selector::Aggregate(_)) {
             return;
         }
@@ -98,6 +105,7 @@ impl Model {
                 && !item.is_replay
                 && event.has_row
                 && !event.is_cancelled
+                && !(event.is_due && command == Command::Send)
                 && is_match(event, selector)
         };
         let states: Vec<_> =

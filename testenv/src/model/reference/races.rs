@@ -67,7 +67,7 @@ impl Model {
             Activity::Takeover => {
                 self.decide(decision, name, selector)?;
                 if decision == Decision::Cancel {
-                    self.expect_unstored_timers(name, selector, false);
+                    self.expect_unstored_timers(Command::Cancel, name, selector, false);
                 }
                 self.change_relay(RelayAction::Takeover, name)?;
             }

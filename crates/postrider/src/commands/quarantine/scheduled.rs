@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use postrider_postgres::internal::{Cancellation, RowState, operator, preflight};
-use postrider_postgres::{Admin, Filter, ParkedEvent, RelayTarget, SubmittedRequest};
+use postrider_postgres::{Admin, Error, Filter, ParkedEvent, RelayTarget, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
@@ -165,7 +165,8 @@ async fn cancel(
     // The stored events are cancelled at once, because they may fall due. The second attempt finds those that the relay
     // has stored while the command waited for it.
     let first = if yes { cancel_stored(admin, &target, filter, false).await? } else { Attempt::default() };
-    let missed = describe_unstored(admin, config, &target, filter).await;
+    let columns = config.outbox.columns();
+    let missed = describe_unstored(operator::count_unstored(admin, &target, &columns, filter, true).await);
     let second = cancel_stored(admin, &target, filter, !yes).await?;
     let (events, cancelled) = (first.events + second.events, first.cancelled + second.cancelled);
     let uncertain = first.uncertain + second.uncertain;
@@ -205,7 +206,9 @@ async fn send(
 ) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
     SubmittedRequest::check_possible(admin, &target).await?;
-    let missed = describe_unstored(admin, config, &target, filter).await;
+    // An event whose time has come needs no request, because the relay sends it as soon as it reads it.
+    let columns = config.outbox.columns();
+    let missed = describe_unstored(operator::count_unstored(admin, &target, &columns, filter, false).await);
     let submitted = operator::send_scheduled(admin, target.slot(), filter).await?;
     let mut code = ExitCode::SUCCESS;
     if !submitted.commands.is_empty() || args.output.json {
@@ -218,21 +221,26 @@ async fn send(
 
 /// Returns a message if the command may miss selected events because the relay has not stored them. A failed search does not
 /// stop the command, because its decision about the stored events must hold anyway.
-async fn describe_unstored(
-    admin: &Admin,
-    config: &Config,
-    target: &RelayTarget,
-    filter: &Filter,
-) -> Option<String> {
-    match operator::count_unstored(admin, target, &config.outbox.columns(), filter).await {
-        Ok(0) => None,
-        Ok(events) => Some(format!(
-            "the command has not reached {} that the relay has neither stored nor acknowledged; repeat it when the relay has \
-             caught up (see postrider status), or cancel by id with the SQL function postrider.cancel",
-            count(events, "selected event")
-        )),
+fn describe_unstored(search: Result<operator::Unstored, Error>) -> Option<String> {
+    let unstored = match search {
+        Ok(unstored) if unstored.events == 0 => return None,
+        Ok(unstored) => unstored,
         Err(error) => {
-            Some(format!("the command may have missed events that the relay has not stored: {error}"))
+            return Some(format!(
+                "the command may have missed events that the relay has not stored: {error}"
+            ));
         }
-    }
+    };
+    let events = count(unstored.events, "selected event");
+    let cause = if unstored.has_gap {
+        format!(
+            "the relay has a gap, so it may not have read {events}; run postrider recover and repeat the command"
+        )
+    } else {
+        format!(
+            "the command has not reached {events} that the relay has neither stored nor acknowledged; repeat it when the relay \
+             has caught up (see postrider status)"
+        )
+    };
+    Some(format!("{cause}, or cancel by id with the SQL function postrider.cancel"))
 }

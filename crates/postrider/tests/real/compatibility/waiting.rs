@@ -84,7 +84,8 @@ pub(super) async fn is_recorded(env: &TestEnv, aggregate_type: &str) -> Result<b
 pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     // This changes nothing unless the clock is behind that of the recording.
     env.execute(
-        "update postrider.quarantine set due_at = now() where due_at > now() and due_at < '2199-01-01'",
+        "update postrider.quarantine set due_at = now() where due_at > now() and due_at < '2199-01-01';
+         update postrider.outbox set due_at = now() where due_at > now() and due_at < '2199-01-01'",
     )
     .await?;
     let has_timers = is_recorded(env, "timer").await?;

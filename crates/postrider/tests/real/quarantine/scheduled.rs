@@ -141,6 +141,27 @@ async fn a_command_fails_if_it_cannot_reach_an_unread_event() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_gap_fails_only_a_command_that_may_have_missed_an_event() -> Result<()> {
+    let env = TestEnv::new("timer after gap").await?;
+    let operator = operator(&env).await?;
+    env.execute(&format!(
+        "alter publication {0} drop table postrider.outbox; alter publication {0} add table postrider.outbox",
+        env.name()
+    ))
+    .await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_message(&schedule(&env, "fired", "1 second").await?).await?;
+    let pending = schedule(&env, "pending", "1 day").await?;
+    env.wait_states(&[("pending", "scheduled")]).await?;
+
+    let (_, stderr) = expect(&operator, "scheduled cancel --aggregate order/fired --yes", 1).await?;
+    assert!(stderr.contains("has a gap") && stderr.contains("postrider recover"), "{stderr}");
+    expect(&operator, "scheduled send --all", 0).await?;
+    env.wait_message(&pending).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn sending_an_event_that_is_already_at_the_broker_does_not_repeat_it() -> Result<()> {
     for is_routed in [true, false] {
         let mut env = TestEnv::new("send when due").await?;
