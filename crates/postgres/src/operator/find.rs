@@ -194,17 +194,23 @@ impl Skipped<'_> {
 ///
 /// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them or a recorded
 /// range covers them. The catalog row of `ctid` is written only when its table is created. A range that was recorded for
-/// empty tables skips nothing, even if a restore has given rows new transaction ids within it. A restore into another
-/// cluster can also give a skipped row an id below its range.
+/// empty tables skips nothing, even if a restore has given rows new transaction ids within it.
+///
+/// The transaction ids and the table OID of a range mean nothing in another cluster. There, a range covers the restored rows,
+/// and the rows whose time is not after its end. Release 0.3 did not record the cluster, so a restored row may be below
+/// any range.
 fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (
-             select * from jsonb_to_recordset(r.skipped) s (relation oid, "from" bigint, "to" bigint, at timestamptz, empty boolean)
+             select * from jsonb_to_recordset(r.skipped) s
+               (relation oid, "from" bigint, "to" bigint, at timestamptz, empty boolean, cluster text)
              union all
-             select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]' from pg_attribute a
-             where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s
-           where r.slot = {} and coalesce(s.relation, o.tableoid) = o.tableoid and ({xid} >= s.from or {is_restored})
-             and s.empty is not true and ({xid} < s.to
+             select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]', null from pg_attribute a
+             where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s,
+             lateral (select s.cluster <> (select system_identifier::text from pg_control_system())) c (is_foreign)
+           where r.slot = {} and s.empty is not true
+             and (c.is_foreign or coalesce(s.relation, o.tableoid) = o.tableoid and ({xid} >= s.from or {is_restored}))
+             and (case when c.is_foreign then {is_restored} else {xid} < s.to end
                or coalesce({time} <= coalesce(s.at, case when s.from = 0 then r.created_at end), {})))"#,
         literal(slot),
         may_have_changed(slot, outbox),

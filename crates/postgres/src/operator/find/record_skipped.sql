@@ -5,5 +5,6 @@ update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_obje
   'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
   'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint),
   'at', coalesce($5::timestamptz, clock_timestamp()),
+  'cluster', (select system_identifier::text from pg_control_system()),
   'empty', (select every(pg_relation_size(t::oid) = 0) from jsonb_object_keys(coverage -> 'relations') t))
 where slot = $1

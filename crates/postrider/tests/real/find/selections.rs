@@ -131,6 +131,29 @@ async fn a_skipped_row_stays_unknown_if_a_restore_lowers_its_transaction_id() ->
 }
 
 #[tokio::test]
+async fn a_range_of_another_cluster_is_judged_by_its_time() -> Result<()> {
+    let env = on_source("skipped elsewhere", Source::Wal).await?;
+    emit(&env, "1", "placed", "").await?;
+    expect(&env.admin, "slot advance --to end --yes", 0).await?;
+    let mut relay = env.start_relay().await?;
+    emit(&env, "2", "placed", "").await?;
+    env.wait_acknowledged().await?;
+    // Both rows are newer than the index, like rows that were written or updated after a restore.
+    for from in [0, 900_000_000] {
+        env.execute(&format!(
+            r#"update postrider.relay set skipped = (
+                 select jsonb_agg(s || jsonb_build_object(
+                   'relation', 1, 'from', {from}, 'to', 900000100, 'cluster', (s ->> 'cluster') || '0'))
+                 from jsonb_array_elements(skipped) s)"#
+        ))
+        .await?;
+        let found = find(&env.admin, "--all").await?;
+        assert_eq!([&found[0]["state"], &found[1]["state"]], ["unknown", "delivered"], "from {from}");
+    }
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn a_relay_of_release_0_1_gets_no_request_that_it_would_misread() -> Result<()> {
     tokio::try_join!(Box::pin(refuse_queue(Source::Wal)), Box::pin(refuse_queue(Source::Polling))).map(drop)
 }
