@@ -141,10 +141,10 @@ async fn a_range_of_another_cluster_is_judged_by_its_time() -> Result<()> {
     // Both rows are newer than the index, like rows that were written or updated after a restore.
     for from in [0, 900_000_000] {
         env.execute(&format!(
-            r#"update postrider.relay set skipped = (
+            "update postrider.relay set skipped = (
                  select jsonb_agg(s || jsonb_build_object(
                    'relation', 1, 'from', {from}, 'to', 900000100, 'cluster', (s ->> 'cluster') || '0'))
-                 from jsonb_array_elements(skipped) s)"#
+                 from jsonb_array_elements(skipped) s)"
         ))
         .await?;
         let found = find(&env.admin, "--all").await?;
