@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// The size limit of the stripped binary, which is currently about 20.4 MB. The limit leaves room for the features of one
+/// The size limit of the stripped binary, which is currently about 18.8 MB. The limit leaves room for the features of one
 /// release, but not for a second TLS library or leftover symbols.
 const BINARY_BYTES_MAX: u64 = 22_000_000;
 
