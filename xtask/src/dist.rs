@@ -14,8 +14,8 @@ use anyhow::{Context as _, Result, ensure};
 use binary::Binary;
 use tools::Tools;
 
-/// The size limit of the stripped binary, which is currently about 18.8 MB. The limit leaves room for the features of one
-/// release, but not for a second TLS library or leftover symbols.
+/// The largest allowed size of the stripped binary. The binary has about 18.8 MB, so the limit leaves room for new features.
+/// Its purpose is to catch large accidental additions, such as leftover symbols.
 const BINARY_BYTES_MAX: u64 = 22_000_000;
 
 #[derive(clap::Args)]

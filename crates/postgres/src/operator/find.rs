@@ -192,13 +192,16 @@ impl Skipped<'_> {
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 ///
-/// Release 0.1 recorded no ranges, so the rows from before the schema count unless a backfill has sent them or a recorded
-/// range covers them. The catalog row of `ctid` is written only when its table is created. A range that was recorded for
-/// empty tables skips nothing, even if a restore has given rows new transaction ids within it.
+/// Release 0.1 did not record skipped ranges. A row that is older than the schema therefore counts as skipped, unless a
+/// backfill has sent it or a recorded range covers it. The age of the schema is read from the catalog row of the column
+/// `ctid`, which is written only when its table is created.
 ///
-/// The transaction ids and the table OID of a range mean nothing in another cluster. There, a range covers the restored rows,
-/// and the rows whose time is not after its end. Release 0.3 did not record the cluster, so a restored row may be below
-/// any range.
+/// A restore gives the rows new transaction ids, which has these consequences:
+///
+/// - A range that was recorded while all tables were empty never matches, even if the new ids fall within it.
+/// - If the range was recorded in another cluster, its transaction ids and table OID are ignored. It then matches every
+///   restored row, and every row whose event time is at or before the end of the range.
+/// - A range from release 0.3 does not name its cluster, so the lower bound of a range is never applied to a restored row.
 fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (

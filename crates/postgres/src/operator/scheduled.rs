@@ -25,9 +25,11 @@ use crate::{preflight, prune, source};
 
 const WHAT: &str = "list the scheduled events";
 
-/// How long [`count_unstored`] waits for a running relay before it searches the outbox. If the search finds events, it waits
-/// for the second duration and searches again.
-const CATCH_UP_LIMITS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
+/// How long [`count_unstored`] waits for a running relay to catch up before it searches the outbox.
+const FIRST_WAIT: Duration = Duration::from_millis(1500);
+
+/// How much longer [`count_unstored`] waits if the first search has found events.
+const SECOND_WAIT: Duration = Duration::from_secs(5);
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
 pub async fn scheduled_events(
@@ -57,16 +59,17 @@ pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, 
 /// The result of [`count_unstored`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Unstored {
-    /// The number of events.
+    /// The number of selected events that the relay has neither stored nor acknowledged.
     pub events: u64,
-    /// Whether the relay has a gap. No row after its start counts as acknowledged, even if the relay has sent it.
+    /// Whether the relay has a gap. If so, rows that were written after the gap began count as unacknowledged, even if
+    /// the relay has sent them.
     pub has_gap: bool,
 }
 
 /// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. The commands
-/// cannot cancel or send these events. Rows whose time has come are counted only with `includes_due`.
+/// cannot cancel or send these events. A row that is already due is counted only if `includes_due` is true.
 ///
-/// This searches the outbox only if the relay is stopped, behind or has a gap.
+/// The outbox is searched only if the relay is stopped, is behind or has a gap.
 pub async fn count_unstored(
     admin: &Admin,
     target: &RelayTarget,
@@ -89,7 +92,7 @@ pub async fn count_unstored(
         return Ok(Unstored { events: search().await?, has_gap });
     }
     let mut events = 0;
-    for limit in CATCH_UP_LIMITS {
+    for limit in [FIRST_WAIT, SECOND_WAIT] {
         let behind = wait_for_backlogs(admin, vec![target.slot().to_owned()], limit).await?;
         events = if behind.is_empty() { 0 } else { search().await? };
         if events == 0 {

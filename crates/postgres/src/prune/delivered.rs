@@ -117,8 +117,10 @@ pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result
     wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
 }
 
-/// Like [`published_xid`], but for the target's relay alone, which need not be running. If `waits` is false, this does
-/// not wait for the relay to catch up. The inner error is the reason why the relay's position proves nothing.
+/// Returns the same as [`published_xid`], but considers only the target's relay, which need not be running. The function
+/// waits for that relay to catch up only if `waits` is true.
+///
+/// It returns `Ok(Err(problem))` if the relay's position cannot be trusted, for example because its slot is lost.
 pub(crate) async fn own_published_xid(
     admin: &Admin,
     target: &RelayTarget,

@@ -88,7 +88,7 @@ impl Model {
 
     /// `scheduled cancel` and `send` must fail if they select a timer that the relay has not stored. While the relay is behind,
     /// they cannot tell such a timer from one that it has sent or skipped but not acknowledged, so they may fail for that too.
-    /// `send` does not select a timer that is due.
+    /// `send` must not fail because of a timer that is already due.
     pub(super) fn expect_unstored_timers(
         &mut self,
         command: Command,

@@ -109,7 +109,8 @@ impl Model {
                 self.recover(name)?;
             }
             (RelayAction::AutoRecover, Process::Lost) => {
-                // With `outbox.only` or many events, the manual requires an operator to run `recover`.
+                // The relay does not recover by itself if `outbox.only` is set or there are too many events, so the model
+                // refuses the step in those cases.
                 possible(!self.setup.has(Feature::Filter) && self.events.len() < 100)?;
                 self.recover(name)?;
             }

@@ -206,7 +206,7 @@ async fn send(
 ) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?;
     SubmittedRequest::check_possible(admin, &target).await?;
-    // An event whose time has come needs no request, because the relay sends it as soon as it reads it.
+    // An unread event that is already due needs no request, because the relay will send it without delay.
     let columns = config.outbox.columns();
     let missed = describe_unstored(operator::count_unstored(admin, &target, &columns, filter, false).await);
     let submitted = operator::send_scheduled(admin, target.slot(), filter).await?;

@@ -138,7 +138,8 @@ async fn a_range_of_another_cluster_is_judged_by_its_time() -> Result<()> {
     let mut relay = env.start_relay().await?;
     emit(&env, "2", "placed", "").await?;
     env.wait_acknowledged().await?;
-    // Both rows are newer than the index, like rows that were written or updated after a restore.
+    // The update makes the range look as if another cluster had recorded it. Both rows were written after the table's
+    // index was created, so `find` does not take them for restored rows and must judge them by their event time.
     for from in [0, 900_000_000] {
         env.execute(&format!(
             "update postrider.relay set skipped = (
