@@ -70,14 +70,14 @@ create table if not exists postrider.inbox (
 );
 
 -- What may be pruned, and when a consumer was active.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_completed') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_completed') then
     step := 'index postrider.inbox_completed';
     create index if not exists inbox_completed on postrider.inbox
         (consumer, completed_at) where status = 'completed';
 end if;
 
 -- What is not completed, for operators.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_open') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_open') then
     step := 'index postrider.inbox_open';
     create index if not exists inbox_open on postrider.inbox (received_at) where status <> 'completed';
 end if;

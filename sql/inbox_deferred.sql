@@ -75,29 +75,29 @@ create table if not exists postrider.inbox_deferred (
     body           bytea not null
 );
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_order') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_order') then
     step := 'index postrider.inbox_deferred_order';
     create index if not exists inbox_deferred_order on postrider.inbox_deferred (key, rank, number) where key is not null;
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_due') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_due') then
     step := 'index postrider.inbox_deferred_due';
     create index if not exists inbox_deferred_due on postrider.inbox_deferred
         (consumer, queue, due_at) where due_at is not null;
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_id') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_id') then
     step := 'index postrider.inbox_deferred_id';
     create index if not exists inbox_deferred_id on postrider.inbox_deferred (message_id) where message_id is not null;
 end if;
 
 -- The next two indexes serve the operator's commands. An aggregate is hashed because it can have any length.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_stopped') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_stopped') then
     step := 'index postrider.inbox_deferred_stopped';
     create index if not exists inbox_deferred_stopped on postrider.inbox_deferred (number) where state = 'stopped';
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'inbox_deferred_aggregate') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_aggregate') then
     step := 'index postrider.inbox_deferred_aggregate';
     create index if not exists inbox_deferred_aggregate on postrider.inbox_deferred (hashtextextended(aggregate, 0));
 end if;

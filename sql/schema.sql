@@ -305,49 +305,49 @@ create table if not exists postrider.existing (
 );
 
 -- What is undelivered, by aggregate.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_undelivered') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_undelivered') then
     step := 'index postrider.quarantine_undelivered';
     create index if not exists quarantine_undelivered on postrider.quarantine
         (slot, aggregate_key, commit_lsn, index) where state in ('parked', 'released');
 end if;
 
 -- What is to be sent, in the order of the log.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_released') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_released') then
     step := 'index postrider.quarantine_released';
     create index if not exists quarantine_released on postrider.quarantine
         (slot, commit_lsn, index) where state = 'released';
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_waiting') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_waiting') then
     step := 'index postrider.quarantine_waiting';
     create index if not exists quarantine_waiting on postrider.quarantine
         (slot, aggregate_key, commit_lsn, index) where state = 'waiting';
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_scheduled') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_scheduled') then
     step := 'index postrider.quarantine_scheduled';
     create index if not exists quarantine_scheduled on postrider.quarantine
         (slot, due_at, commit_lsn, index) where state = 'scheduled';
 end if;
 
 -- By id, of any length.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_message_id') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_message_id') then
     step := 'index postrider.quarantine_message_id';
     create index if not exists quarantine_message_id on postrider.quarantine using hash (message_id);
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'quarantine_outbox_id') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_outbox_id') then
     step := 'index postrider.quarantine_outbox_id';
     create index if not exists quarantine_outbox_id on postrider.quarantine using hash (outbox_id);
 end if;
 
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'cancellation_outbox_id') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'cancellation_outbox_id') then
     step := 'index postrider.cancellation_outbox_id';
     create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
 end if;
 
 -- Finds the latest record of an id, however often the id was reused.
-if not exists (select from pg_indexes where schemaname = 'postrider' and indexname = 'cancellation_latest') then
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'cancellation_latest') then
     step := 'index postrider.cancellation_latest';
     create index if not exists cancellation_latest on postrider.cancellation (hashtextextended(outbox_id, 0), number);
 end if;

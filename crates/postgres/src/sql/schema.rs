@@ -98,6 +98,11 @@ pub(crate) fn statements(script: &str) -> Vec<&str> {
     let mut statements = Vec::new();
     let (mut start, mut offset, mut in_body) = (None, 0, false);
     for line in script.split_inclusive('\n') {
+        // Most lines are inside a function's body, and cannot end a statement.
+        if in_body && !line.contains('$') {
+            offset += line.len();
+            continue;
+        }
         let code = line.split("--").next().unwrap_or_default().trim_end();
         if !code.is_empty() {
             let first = *start.get_or_insert(offset);

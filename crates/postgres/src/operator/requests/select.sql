@@ -20,7 +20,8 @@ select array(select key from keys) as aggregates,
   coalesce(array_agg(index) filter (where key is null), '{}') as indexes,
   count(*) as events, pg_current_snapshot()::text as snapshot,
   (select coalesce(sum(q.rows), 0)::bigint from keys k, lateral (
-    select count(*) as rows from postrider.quarantine
-    where slot = $1 and aggregate_key = k.key and state in ('parked', 'released') and scope = 'key'
-      and ($2 <> 'retry' or state = 'parked') and ($2 <> 'park' or state = 'released')) q) - count(key) as followers
+    -- In WHERE, the condition on the action would let the planner scan quarantine_released once for each aggregate.
+    select count(*) filter (where ($2 <> 'retry' or state = 'parked') and ($2 <> 'park' or state = 'released')) as rows
+    from postrider.quarantine
+    where slot = $1 and aggregate_key = k.key and state in ('parked', 'released') and scope = 'key') q) - count(key) as followers
 from chosen
