@@ -21,8 +21,13 @@ pub struct WorkDir {
 impl WorkDir {
     /// Creates a directory that is named after `kind` and owned by `account`.
     pub fn create(kind: &str, account: Account) -> Result<Self> {
+        Self::create_in(&std::env::temp_dir(), kind, account)
+    }
+
+    /// Like [`Self::create`], but in `parent` instead of the system's temporary directory.
+    pub(crate) fn create_in(parent: &Path, kind: &str, account: Account) -> Result<Self> {
         let name = format!("postrider-{kind}-{}-{:016x}", std::process::id(), seed::random());
-        let folder = std::env::temp_dir().join(name);
+        let folder = parent.join(name);
         fs::create_dir(&folder).with_context(|| format!("create {}", folder.display()))?;
         let guard = Guard::start(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o755))

@@ -20,11 +20,18 @@ use crate::servers::rabbitmq::{RabbitMq, RabbitMqOptions};
 /// The environment variable with the path of a file that [`Addresses::write`] wrote.
 pub const SHARED: &str = "TESTENV_PAIR";
 
-/// The maximum number of private pairs on the machine. It exceeds two cores because fault tests mostly wait
-/// for timeouts.
+/// The lowest value of [`turns`].
 pub const TURNS: usize = 3;
+/// The highest value of [`turns`]. Each pair of servers needs several hundred megabytes of memory.
+const MOST_TURNS: usize = 12;
 /// How long a test may wait for a [`Turn`].
 const TURN_LIMIT: Duration = Duration::from_secs(30 * 60);
+
+/// The maximum number of private pairs on this machine. It exceeds the number of cores, because tests often wait.
+pub fn turns() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores * 3 / 2).clamp(TURNS, MOST_TURNS)
+}
 
 /// Both servers. Dropping the pair stops them and removes their data.
 #[derive(Debug)]
@@ -56,11 +63,7 @@ impl Pair {
 
     /// Starts a pair for many concurrent tests, with `fsync` off.
     pub async fn for_sharing() -> Result<Self> {
-        // Autovacuum would cycle constantly through hundreds of short-lived databases.
-        let settings = [("max_replication_slots", "512"), ("autovacuum_naptime", "1h")];
-        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let postgres = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
-        Self::start(postgres, RabbitMqOptions::default()).await
+        Self::start(PostgresOptions::for_sharing(), RabbitMqOptions::default()).await
     }
 
     /// The connection details of both servers.
@@ -92,14 +95,14 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Waits for one of the [`TURNS`] permits.
+    /// Waits for one of the [`turns`] permits.
     pub async fn take() -> Result<Self> {
         eventually("this test's turn", TURN_LIMIT, async || Self::free()).await
     }
 
     /// Takes a permit if one is available.
     pub fn free() -> Result<Option<Self>> {
-        for number in 0..TURNS {
+        for number in 0..turns() {
             let path = std::env::temp_dir().join(format!("postrider-turn-{}-{number}", Uid::effective()));
             let file = OpenOptions::new().create(true).append(true).open(&path);
             let file = file.context("open the turn's lock")?;

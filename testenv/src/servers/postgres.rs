@@ -20,7 +20,7 @@ use crate::process::children;
 use crate::process::port::Port;
 use crate::process::work_dir::{WorkDir, last_lines};
 use crate::servers::postgres::sql::Sql;
-use crate::servers::url;
+use crate::servers::{economy, url};
 use crate::tls::Certificates;
 use crate::{LIMIT, Versions, eventually};
 
@@ -60,7 +60,7 @@ impl Postgres {
             Some(bin) => bin.clone(),
             None => Versions::selected()?.postgres_bin()?,
         };
-        let work_dir = WorkDir::create("postgres", Account::find("postgres")?)?;
+        let work_dir = WorkDir::create_in(&economy::parent_folder(), "postgres", Account::find("postgres")?)?;
         let certificates = match options.tls {
             Tls::Off => None,
             Tls::Offered | Tls::Required => Some(Certificates::create(&work_dir)?),
@@ -76,7 +76,7 @@ impl Postgres {
 
     /// Copies the running server with `pg_basebackup`. The copy has its own port and is not started.
     pub async fn base_backup(&self) -> Result<Self> {
-        let work_dir = WorkDir::create("postgres", self.work_dir.account)?;
+        let work_dir = WorkDir::create_in(&economy::parent_folder(), "postgres", self.work_dir.account)?;
         let (bin, certificates) = (self.bin.clone(), self.certificates.clone());
         let copy = Self { bin, port: Port::free()?, certificates, postmaster: None, work_dir };
         let mut command = copy.program("pg_basebackup");
@@ -192,6 +192,7 @@ impl Postgres {
             fs::OpenOptions::new().create(true).append(true).open(self.log_path()).context("open the log")?;
         let mut command = self.program("postgres");
         command
+            .envs(economy::postgres_variable())
             .arg("-D")
             .arg(self.data_folder())
             .stdout(log.try_clone().context("share the log")?)

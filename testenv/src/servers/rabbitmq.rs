@@ -26,7 +26,7 @@ use crate::process::seed;
 use crate::process::work_dir::{WorkDir, last_lines};
 use crate::servers::rabbitmq::ctl::{Ctl, PrivateTool};
 use crate::servers::rabbitmq::epmd::Epmd;
-use crate::servers::url;
+use crate::servers::{economy, url};
 use crate::tls::Certificates;
 use crate::{LIMIT, eventually};
 
@@ -100,7 +100,7 @@ impl RabbitMq {
     /// cluster.
     pub(crate) fn prepare(options: &RabbitMqOptions, epmd: Arc<Epmd>, cookie: &str) -> Result<Self> {
         let bin = options.resolve_bin()?;
-        let work_dir = WorkDir::create("rabbitmq", Account::find("rabbitmq")?)?;
+        let work_dir = WorkDir::create_in(&economy::parent_folder(), "rabbitmq", Account::find("rabbitmq")?)?;
         work_dir.write(".erlang.cookie", cookie)?;
         work_dir.write("environment", "")?;
         let certificates = if options.tls { Some(Certificates::create(&work_dir)?) } else { None };

@@ -31,7 +31,12 @@ impl Scope {
     pub async fn create(addresses: Addresses, test: &str) -> Result<Self> {
         let name = unique_name(test);
         let sql = Sql::connect(&addresses.admin_url("postgres")).await?;
-        let create = format!("create database \"{name}\"");
+        // From PostgreSQL 15 on, the default strategy writes the whole template to the WAL, which the walsenders of all
+        // other tests then have to read.
+        let version: String =
+            sql.query_one("show server_version_num", &[]).await.context("read the version")?.get(0);
+        let strategy = if version.starts_with("14") { "" } else { "strategy file_copy" };
+        let create = format!("create database \"{name}\" {strategy}");
         sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))?;
         Ok(Self { name, vhost: "/".to_owned(), addresses })
     }

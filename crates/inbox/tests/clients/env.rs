@@ -221,9 +221,9 @@ async fn shared_scope(test: &str) -> Result<Scope> {
     if std::env::var_os(testenv::pair::SHARED).is_some() {
         return Scope::shared(test).await;
     }
+    let mut postgres = PostgresOptions::for_sharing();
     // Several tests at a time can run six loops with eight workers each.
-    let settings = vec![("max_connections".to_owned(), "500".to_owned())];
-    let postgres = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
+    postgres.settings.push(("max_connections".to_owned(), "500".to_owned()));
     let is_chosen = std::env::var("TESTENV_SERVERS")
         .is_ok_and(|servers| servers == "next" || servers.contains("rabbitmq="));
     let rabbitmq = || if is_chosen { Ok(RabbitMqOptions::default()) } else { RabbitMqOptions::current() };

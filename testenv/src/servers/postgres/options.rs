@@ -55,6 +55,21 @@ impl PostgresOptions {
         Self { wal_level: source.wal_level(), ..Self::default() }
     }
 
+    /// Options for a server that many tests share.
+    pub fn for_sharing() -> Self {
+        let settings = [
+            ("max_replication_slots", "512"),
+            // Autovacuum would cycle constantly through hundreds of short-lived databases.
+            ("autovacuum_naptime", "1h"),
+            // Each new database causes checkpoints, and every walsender reads the page images that would follow them.
+            ("full_page_writes", "off"),
+            // Nearly every session would load this library.
+            ("shared_preload_libraries", "plpgsql"),
+        ];
+        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        Self { fsync: false, settings, ..Self::default() }
+    }
+
     /// Default options for a specific major version. Blocks if that version has to be installed.
     pub fn version(major: u32) -> anyhow::Result<Self> {
         Ok(Self { bin: Some(crate::install::versions::postgres(major)?), ..Self::default() })

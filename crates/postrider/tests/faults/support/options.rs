@@ -30,7 +30,7 @@ pub(crate) struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let load = Load { orders: 100, transactions_per_second: Some(120.0), ..Load::default() };
+        let load = Load { orders: 100, transactions_per_second: Some(60.0), ..Load::default() };
         Self {
             broker: None,
             queue: QueueKind::Quorum,

@@ -67,7 +67,9 @@ impl Servers {
 /// Disables fsync, which is safe because tests kill only processes. Crash recovery would otherwise sync the
 /// databases of all earlier tests.
 fn postgres() -> PostgresOptions {
-    PostgresOptions { fsync: false, ..PostgresOptions::default() }
+    // Autovacuum would also visit each of those databases every minute.
+    let settings = vec![("autovacuum_naptime".to_owned(), "1h".to_owned())];
+    PostgresOptions { fsync: false, settings, ..PostgresOptions::default() }
 }
 
 impl Deref for Servers {
