@@ -12,6 +12,9 @@ jobs:
   test:
     uses: ./.github/workflows/ci.yml
 
+  weekly:
+    uses: ./.github/workflows/weekly.yml
+
   build:
     strategy:
       matrix:
@@ -90,13 +93,14 @@ jobs:
 
   draft:
     if: github.ref_type == 'tag'
-    needs: [test, build, libraries, image]
+    needs: [test, weekly, build, libraries, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
       - uses: actions/download-artifact@v5
         with:
+          pattern: postrider-*
           merge-multiple: true
       - run: sha256sum [Pp]ostrider* > SHA256SUMS
       - run: gh release create "$GITHUB_REF_NAME" --draft --generate-notes [Pp]ostrider* SHA256SUMS
