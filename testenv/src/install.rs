@@ -7,6 +7,7 @@ mod apt;
 pub(crate) mod binaries;
 mod cache;
 mod conda;
+pub mod interactive;
 pub mod languages;
 pub(crate) mod lock;
 mod unstable;

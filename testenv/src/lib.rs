@@ -23,6 +23,7 @@ pub mod install;
 pub mod link;
 pub mod logins;
 pub mod maintenance;
+#[cfg(feature = "model")]
 pub mod model;
 pub mod oracle;
 pub mod process;

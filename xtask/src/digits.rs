@@ -1,7 +1,7 @@
 //! Number formatting for reports.
 
 /// Formats an unsigned integer with thousands separators.
-pub(crate) fn thousands(number: impl std::fmt::Display) -> String {
+pub fn thousands(number: impl std::fmt::Display) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {

@@ -7,12 +7,12 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 
 /// The root directory of the checkout.
-pub(crate) fn root() -> Result<PathBuf> {
+pub fn root() -> Result<PathBuf> {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().context("find the checkout")
 }
 
 /// The relative paths of all files that Git tracks or would add.
-pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
+pub fn files(root: &Path) -> Result<Vec<String>> {
     let mut git = Command::new("git");
     git.args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).current_dir(root);
     let output = git.output().context("start git")?;
@@ -23,7 +23,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
 }
 
 /// The output of `cargo metadata` for the workspace in `root`, without dependencies.
-pub(crate) fn metadata(root: &Path) -> Result<serde_json::Value> {
+pub fn metadata(root: &Path) -> Result<serde_json::Value> {
     let output = cargo().args(["metadata", "--format-version=1", "--no-deps"]).current_dir(root).output();
     let output = output.context("start cargo")?;
     ensure!(output.status.success(), "read the workspace: {}", String::from_utf8_lossy(&output.stderr));
@@ -31,18 +31,18 @@ pub(crate) fn metadata(root: &Path) -> Result<serde_json::Value> {
 }
 
 /// Cargo's target directory, which may have been overridden.
-pub(crate) fn target_folder(root: &Path) -> Result<PathBuf> {
+pub fn target_folder(root: &Path) -> Result<PathBuf> {
     Ok(metadata(root)?["target_directory"].as_str().context("find Cargo's target directory")?.into())
 }
 
 /// A command for the Cargo that started xtask, so that the same toolchain is used.
-pub(crate) fn cargo() -> Command {
+pub fn cargo() -> Command {
     command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
 /// A command without the variables that describe the xtask package. Some build scripts track those variables, so
 /// inheriting them would cause rebuilds.
-pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
+pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
@@ -53,7 +53,7 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Builds `postrider` in the same profile as xtask and returns its path.
-pub(crate) fn build_relay(root: &Path) -> Result<PathBuf> {
+pub fn build_relay(root: &Path) -> Result<PathBuf> {
     let mut cargo = cargo();
     cargo.args(["build", "--all-features", "--bin", "postrider"]).current_dir(root);
     if !cfg!(debug_assertions) {
@@ -64,7 +64,7 @@ pub(crate) fn build_relay(root: &Path) -> Result<PathBuf> {
 }
 
 /// The path of an already built `postrider`.
-pub(crate) fn relay_binary() -> Result<PathBuf> {
+pub fn relay_binary() -> Result<PathBuf> {
     let binary = std::env::current_exe().context("find the xtask binary")?.with_file_name("postrider");
     ensure!(binary.is_file(), "find the relay at {}", binary.display());
     Ok(binary)

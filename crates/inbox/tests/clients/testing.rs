@@ -1,6 +1,7 @@
 //! Runs the examples of `docs/testing.md` as printed, and applies the SQL files with migration tools.
 
 use anyhow::Result;
+use tokio::sync::Mutex;
 
 use crate::env::TestEnv;
 use crate::project::{Example, Language, Project, SQL_FILES, run};
@@ -9,6 +10,9 @@ const MANUAL: &str = "../../docs/testing.md";
 const PROJECTS: &str = "tests/clients/testing_projects.md";
 const FILES: &str =
     "outbox_partitioned.sql schema.sql coverage.sql polling.sql roles.sql inbox.sql inbox_deferred.sql";
+
+/// The migration tools run one after another, because they would race to create the cluster's roles.
+static MIGRATING: Mutex<()> = Mutex::const_new(());
 
 async fn empty_database() -> Result<TestEnv> {
     let env = TestEnv::new().await?;
@@ -72,6 +76,7 @@ async fn check_tool(language: Language, heading: &str, tool: &str) -> Result<()>
         Example::read(PROJECTS, heading)?,
     )
     .await?;
+    let _alone = MIGRATING.lock().await;
     let env = empty_database().await?;
     let migrate = |last_statement: &str| {
         let mut command = project.shell(&project.example.run);
@@ -87,11 +92,14 @@ async fn check_tool(language: Language, heading: &str, tool: &str) -> Result<()>
     Ok(())
 }
 
-/// The tools run one after another, because concurrent migrations would race to create the cluster's roles.
 #[tokio::test]
 async fn sql_files_run_inside_the_transaction_of_a_migration_tool() -> Result<()> {
     assert_eq!(std::fs::read_dir(SQL_FILES)?.count(), FILES.split(' ').count(), "list every file");
-    check_tool(Language::Python, "Alembic", "alembic").await?;
+    check_tool(Language::Python, "Alembic", "alembic").await
+}
+
+#[tokio::test]
+async fn sql_files_run_inside_the_transactions_of_more_migration_tools() -> Result<()> {
     check_tool(Language::Python, "Django", "django").await?;
     check_tool(Language::Java, "Flyway and Liquibase", "flyway").await?;
     check_tool(Language::Java, "Flyway and Liquibase", "liquibase").await

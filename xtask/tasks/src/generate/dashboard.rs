@@ -1,0 +1,323 @@
+//! `cargo xtask dashboard`: generates the Grafana dashboard from the metric tables in the documentation.
+//!
+//! Other tests keep those tables in step with the code. Every metric needs a panel in [`ROWS`].
+
+mod metric;
+mod panel;
+mod schema;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use xtask::workspace;
+
+use metric::{Metric, read};
+use panel::{Panel, Unit};
+
+const DASHBOARD: &str = "crates/postrider/dist/grafana/postrider.json";
+/// Grafana's grid has 24 columns.
+const COLUMNS: usize = 24;
+const HEIGHT: usize = 8;
+
+/// The dashboard's rows, each with a title and panels.
+const ROWS: &[(&str, &[Panel])] = &[
+    (
+        "Delivery",
+        &[
+            Panel("State of the relays", Unit::State, &["postrider_ready"]),
+            Panel(
+                "Events delivered",
+                Unit::PerSecond,
+                &["postrider_events_published_total", "postrider_events_unrouted_total"],
+            ),
+            Panel("Commit-to-confirm latency", Unit::Seconds, &["postrider_delivery_seconds"]),
+            Panel(
+                "Age of the oldest outstanding event",
+                Unit::Seconds,
+                &["postrider_oldest_unconfirmed_seconds"],
+            ),
+        ],
+    ),
+    (
+        "Delivery failures",
+        &[
+            Panel("Retries", Unit::PerSecond, &["postrider_events_retried_total"]),
+            Panel(
+                "Events quarantined or held",
+                Unit::PerSecond,
+                &["postrider_events_quarantined_total", "postrider_events_held_total"],
+            ),
+            Panel("Events in quarantine", Unit::Number, &["postrider_quarantine_events"]),
+        ],
+    ),
+    (
+        "Missed and ignored data",
+        &[
+            Panel("Open gaps", Unit::Number, &["postrider_gaps"]),
+            Panel("Automatic recoveries", Unit::PerSecond, &["postrider_recoveries_total"]),
+            Panel("Changes that are not events", Unit::PerSecond, &["postrider_events_ignored_total"]),
+            Panel(
+                "Headers dropped for a reserved name",
+                Unit::PerSecond,
+                &["postrider_headers_dropped_total"],
+            ),
+        ],
+    ),
+    (
+        "Spilled events",
+        &[
+            Panel("Events waiting in PostgreSQL", Unit::Number, &["postrider_spilled_events"]),
+            Panel(
+                "Space used, and its limit",
+                Unit::Bytes,
+                &["postrider_spilled_bytes", "postrider_spill_limit_bytes"],
+            ),
+            Panel("Age of the oldest spilled event", Unit::Seconds, &["postrider_oldest_spilled_seconds"]),
+        ],
+    ),
+    (
+        "Scheduled events",
+        &[
+            Panel("Events waiting for their due time", Unit::Number, &["postrider_scheduled_events"]),
+            Panel("Delay after the due time", Unit::Seconds, &["postrider_scheduled_late_seconds"]),
+        ],
+    ),
+    (
+        "Postgres",
+        &[
+            Panel(
+                "Slot lag and retained WAL",
+                Unit::Bytes,
+                &["postrider_slot_lag_bytes", "postrider_slot_retained_bytes"],
+            ),
+            Panel("WAL remaining until the slot is invalidated", Unit::Bytes, &["postrider_slot_safe_bytes"]),
+            Panel("Slot WAL status", Unit::State, &["postrider_slot_wal_status"]),
+        ],
+    ),
+    (
+        "Polling",
+        &[
+            Panel("Pending events", Unit::Number, &["postrider_pending_events"]),
+            Panel("Age of the oldest pending event", Unit::Seconds, &["postrider_oldest_pending_seconds"]),
+        ],
+    ),
+    (
+        "Relay and broker",
+        &[
+            Panel("Publish-to-confirm latency", Unit::Seconds, &["postrider_publish_seconds"]),
+            Panel(
+                "Events in memory",
+                Unit::Number,
+                &["postrider_in_flight_events", "postrider_unreported_events"],
+            ),
+            Panel("Bytes in memory", Unit::Bytes, &["postrider_in_flight_bytes"]),
+            Panel("Outages", Unit::PerSecond, &["postrider_sessions_total"]),
+        ],
+    ),
+    (
+        "Canary",
+        &[
+            Panel("Round-trip time", Unit::Seconds, &["postrider_canary_seconds"]),
+            Panel("Time since the last canary", Unit::Seconds, &["postrider_canary_age_seconds"]),
+        ],
+    ),
+    (
+        "Consumers with an inbox",
+        &[
+            Panel(
+                "Messages handled, and duplicates",
+                Unit::PerSecond,
+                &["postrider_inbox_handled_total", "postrider_inbox_duplicates_total"],
+            ),
+            Panel(
+                "Failures",
+                Unit::PerSecond,
+                &["postrider_inbox_retries_total", "postrider_inbox_parked_total"],
+            ),
+            Panel("Handler duration", Unit::Seconds, &["postrider_inbox_handler_seconds"]),
+        ],
+    ),
+    (
+        "Deferred messages",
+        &[
+            Panel(
+                "Messages deferred, and stopped",
+                Unit::PerSecond,
+                &["postrider_inbox_deferred_total", "postrider_inbox_stopped_total"],
+            ),
+            Panel(
+                "Messages waiting for an operator",
+                Unit::Number,
+                &["postrider_inbox_deferred_stopped_messages"],
+            ),
+            Panel("Lateness of retries", Unit::Seconds, &["postrider_inbox_deferred_overdue_seconds"]),
+        ],
+    ),
+    (
+        "Storage of deferred messages",
+        &[
+            Panel(
+                "Messages stored, and their limit",
+                Unit::Number,
+                &["postrider_inbox_deferred_messages", "postrider_inbox_deferred_limit_messages"],
+            ),
+            Panel(
+                "Bytes stored, and their limit",
+                Unit::Bytes,
+                &["postrider_inbox_deferred_bytes", "postrider_inbox_deferred_limit_bytes"],
+            ),
+        ],
+    ),
+    (
+        "Consumer state",
+        &[
+            Panel("Consumers connected to both servers", Unit::Number, &["postrider_inbox_connected"]),
+            Panel("Messages being handled", Unit::Number, &["postrider_inbox_in_progress"]),
+        ],
+    ),
+    (
+        "Consumer anomalies",
+        &[
+            Panel("Messages that arrived too early", Unit::PerSecond, &["postrider_inbox_early_total"]),
+            Panel(
+                "Messages with an outdated sequence number",
+                Unit::PerSecond,
+                &["postrider_inbox_stale_total"],
+            ),
+            Panel("Known ids with different content", Unit::PerSecond, &["postrider_inbox_mismatches_total"]),
+            Panel(
+                "Unique violations in handlers",
+                Unit::PerSecond,
+                &["postrider_inbox_unique_violations_total"],
+            ),
+        ],
+    ),
+    ("OpenTelemetry", &[Panel("Spans by result", Unit::PerSecond, &["postrider_spans_total"])]),
+];
+
+/// Writes the dashboard. With `check`, also validates it against Grafana's TypeScript types.
+pub(crate) fn write(root: &Path, check: bool) -> Result<()> {
+    let text = serde_json::to_string_pretty(&dashboard(root)?).context("write the dashboard as JSON")?;
+    let path = root.join(DASHBOARD);
+    std::fs::write(&path, text + "\n").with_context(|| format!("write {}", path.display()))?;
+    println!("wrote {DASHBOARD}");
+    if check { schema::check(&path) } else { Ok(()) }
+}
+
+fn metrics(root: &Path) -> Result<Vec<Metric>> {
+    let is_manual = |path: &&String| Path::new(path).extension().is_some_and(|extension| extension == "md");
+    let mut metrics = Vec::new();
+    for page in workspace::files(root)?.iter().filter(is_manual) {
+        let text = std::fs::read_to_string(root.join(page)).with_context(|| format!("read {page}"))?;
+        metrics.extend(read(&text));
+    }
+    metrics.sort_by(|a, b| a.name.cmp(&b.name));
+    metrics.dedup_by(|a, b| a.name == b.name);
+    ensure!(!metrics.is_empty(), "find a table of metrics in the documentation");
+    Ok(metrics)
+}
+
+/// Builds the dashboard's JSON model.
+fn dashboard(root: &Path) -> Result<Value> {
+    let metrics = metrics(root)?;
+    let find = |name: &str| {
+        let found = metrics.iter().find(|metric| metric.name == name);
+        found.with_context(|| format!("find the metric {name} in the manuals: the dashboard shows it"))
+    };
+    let mut grid = Grid::default();
+    for (title, panels) in ROWS {
+        grid.row(title);
+        for Panel(title, unit, names) in *panels {
+            let shown = names.iter().map(|name| find(name)).collect::<Result<Vec<_>>>()?;
+            grid.add(panels.len(), |id, place| panel::json(id, &place, title, *unit, &shown));
+        }
+    }
+    // Every relay panel shows the label of `postrider_info`.
+    let placed: Vec<&str> = ROWS
+        .iter()
+        .flat_map(|(_, panels)| *panels)
+        .flat_map(|Panel(.., names)| *names)
+        .copied()
+        .chain(["postrider_info"])
+        .collect();
+    for Metric { name, .. } in &metrics {
+        ensure!(placed.contains(&&**name), "find a panel for {name}: add one to ROWS in {}", file!());
+    }
+    Ok(json!({
+        "title": "Postrider",
+        "uid": "postrider",
+        "description": "Postrider's relays, slots and consumers. Written by `cargo xtask dashboard`.",
+        "tags": ["postrider", "postgresql", "rabbitmq"],
+        "schemaVersion": 39,
+        "version": 1,
+        "editable": true,
+        "graphTooltip": 1,
+        "refresh": "30s",
+        "time": {"from": "now-3h", "to": "now"},
+        "timezone": "browser",
+        "annotations": {"list": []},
+        "links": [],
+        "templating": {"list": variables()},
+        "panels": grid.panels,
+    }))
+}
+
+/// The data source, and a filter for each label that identifies a deployment.
+fn variables() -> Vec<Value> {
+    let source = json!({
+        "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+        "hide": 0, "multi": false, "includeAll": false, "refresh": 1, "regex": "", "options": [],
+    });
+    let filters = panel::DEPLOYMENT.map(|name| {
+        let metric = if name == "database" { "postrider_info" } else { "postrider_ready" };
+        let label = name[..1].to_uppercase() + &name[1..];
+        json!({
+            "name": name, "label": label, "type": "query", "datasource": panel::source(),
+            "query": {"query": format!("label_values({metric}, {name})"), "refId": name},
+            "hide": 0, "multi": true, "includeAll": true, "allValue": ".*", "refresh": 2, "sort": 1, "regex": "",
+            "options": [], "current": {"text": "All", "value": "$__all"},
+        })
+    });
+    [source].into_iter().chain(filters).collect()
+}
+
+/// Lays out panels from left to right and top to bottom.
+#[derive(Default)]
+struct Grid {
+    panels: Vec<Value>,
+    x: usize,
+    y: usize,
+}
+
+impl Grid {
+    fn row(&mut self, title: &str) {
+        self.wrap();
+        let place = json!({"x": 0, "y": self.y, "w": COLUMNS, "h": 1});
+        let id = self.panels.len() + 1;
+        self.panels.push(
+            json!({"id": id, "type": "row", "title": title, "collapsed": false, "gridPos": place, "panels": []}),
+        );
+        self.y += 1;
+    }
+
+    /// Adds a panel that is one of `per_row` equally wide panels.
+    fn add(&mut self, per_row: usize, panel: impl FnOnce(usize, Value) -> Value) {
+        let width = COLUMNS / per_row;
+        if self.x + width > COLUMNS {
+            self.wrap();
+        }
+        let place = json!({"x": self.x, "y": self.y, "w": width, "h": HEIGHT});
+        self.panels.push(panel(self.panels.len() + 1, place));
+        self.x += width;
+    }
+
+    fn wrap(&mut self) {
+        if self.x > 0 {
+            (self.x, self.y) = (0, self.y + HEIGHT);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,17 @@
+//! `cargo xtask servers`: keeps one pair of servers running, so that test runs do not have to start their own.
+
+use anyhow::{Context as _, Result};
+use testenv::install::interactive;
+use testenv::process::{Account, WorkDir};
+use testenv::{Pair, pair};
+
+pub(crate) async fn run(yes: bool) -> Result<()> {
+    interactive::servers(yes)?;
+    let servers = Pair::for_sharing().await?;
+    let work_dir = WorkDir::create("servers", Account::current())?;
+    let addresses = work_dir.folder().join("addresses.json");
+    servers.addresses().write(&addresses)?;
+    println!("export {}={}", pair::SHARED, addresses.display());
+    eprintln!("Run that line in the shell in which you run the tests. Press Ctrl-C to stop the servers.");
+    tokio::signal::ctrl_c().await.context("wait for Ctrl-C")
+}

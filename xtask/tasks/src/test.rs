@@ -1,0 +1,133 @@
+//! `cargo xtask test`: builds the tests once, runs the selected tiers, and prints `N passed, N failed`.
+
+mod binaries;
+mod checks;
+mod libtest;
+mod plan;
+mod polling;
+mod report;
+mod weekly;
+mod workers;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use testenv::compose::Compose;
+use testenv::install::Servers;
+use testenv::install::interactive;
+use testenv::process::{Account, WorkDir};
+use testenv::{Source, Versions, pair};
+use tokio::runtime::Handle;
+use xtask::cli::TestArgs;
+use xtask::workspace;
+
+use binaries::Targets;
+use checks::Check;
+use plan::Selection;
+use report::Report;
+
+pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
+    let report = Report::new();
+    let selection = Selection {
+        first_tier: arguments.all || !(arguments.extended || arguments.weekly),
+        second_tier: arguments.all || arguments.extended,
+        weekly: (arguments.all || arguments.weekly) && !arguments.no_weekly,
+        repeat_versioned: Versions::selected()? == Versions::default(),
+        source: arguments.source.map(|name| name.parse()).transpose()?.unwrap_or_default(),
+        filters: arguments.filters,
+    };
+    let checks = Check::ALL.into_iter().filter(|check| {
+        selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
+    });
+    let checks: Vec<_> = checks.collect();
+    let targets = if selection.needs_all_tools() { Targets::All } else { Targets::FirstTier };
+    if arguments.list {
+        for job in plan::jobs(&binaries::build(root, targets)?, &selection, workers::count()) {
+            job.tests.iter().for_each(|test| println!("{}", job.label(test)));
+        }
+        for check in checks {
+            println!("{}", check.name());
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let servers = if selection.needs_all_tools() || !arguments.cargo.is_empty() {
+        interactive::servers_and_languages(arguments.yes)?
+    } else {
+        interactive::servers(arguments.yes)?
+    };
+    let containers = (servers == Servers::Compose).then(Containers::start).transpose()?;
+    let shared_pair = containers.as_ref().map(|containers| containers.addresses.as_path());
+    if !arguments.cargo.is_empty() {
+        let mut cargo = workspace::cargo();
+        cargo.args(["test", "--no-fail-fast"]).args(&arguments.cargo).current_dir(root);
+        cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
+        libtest::run_cargo_test(cargo, &report)?;
+        return Ok(report.finish());
+    }
+    if selection.needs_all_tools() && selection.filters.is_empty() {
+        // Install these now, so that a missing micromamba is reported once and before the build.
+        let current: Versions = "current".parse()?;
+        current.postgres_bin()?;
+        current.rabbitmq_bin()?;
+    }
+
+    let binaries = binaries::build(root, targets)?;
+    if let Err(error) = polling::check_lists(&binaries) {
+        report.fail("polling test lists", &error.to_string());
+    }
+    if targets == Targets::All
+        && let Err(error) = weekly::check_list(&plan::all_labels(&binaries))
+    {
+        report.fail("weekly test list", &error.to_string());
+    }
+    let jobs = plan::jobs(&binaries, &selection, workers::count());
+    ensure!(
+        !jobs.is_empty() || !checks.is_empty(),
+        "find a test that matches {:?}: use --all to include all tests, or --list to see the names",
+        selection.filters
+    );
+    let (exclusive, concurrent): (Vec<_>, Vec<_>) =
+        checks.into_iter().partition(|check| check.is_exclusive());
+    let runtime = Handle::current();
+    workers::run(jobs, shared_pair, &report, || runtime.block_on(checks::run(root, &concurrent, &report)));
+    checks::run(root, &exclusive, &report).await;
+    drop(containers);
+    Ok(report.finish())
+}
+
+/// `cargo xtask check`: runs the quick checks, and the first-tier tests that need no server.
+pub(crate) fn check(root: &Path) -> Result<ExitCode> {
+    let report = Report::new();
+    let selection = Selection {
+        first_tier: true,
+        second_tier: false,
+        weekly: false,
+        repeat_versioned: false,
+        source: Source::Wal,
+        filters: Vec::new(),
+    };
+    let binaries = binaries::build(root, Targets::Serverless)?;
+    let (checks, runtime) = ([Check::Tidy, Check::Format, Check::Clippy], Handle::current());
+    let run_checks = || runtime.block_on(checks::run(root, &checks, &report));
+    workers::run(plan::jobs(&binaries, &selection, workers::count()), None, &report, run_checks);
+    Ok(report.finish())
+}
+
+/// The servers in Docker Compose, and a file with their addresses for the test processes.
+struct Containers {
+    addresses: PathBuf,
+    _compose: Compose,
+    _work_dir: WorkDir,
+}
+
+impl Containers {
+    fn start() -> Result<Self> {
+        let compose = Compose::up()?;
+        let work_dir = WorkDir::create("compose", Account::current())?;
+        let addresses = work_dir.folder().join("addresses.json");
+        compose.addresses().write(&addresses)?;
+        Ok(Self { addresses, _compose: compose, _work_dir: work_dir })
+    }
+}

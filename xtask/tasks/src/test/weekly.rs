@@ -1,0 +1,84 @@
+//! Lists the long variants that only `cargo xtask test --weekly` runs, so that CI stays within its time limit.
+//!
+//! A test's label is the name that `--list` prints. An entry matches the labels that begin with it. If the entry contains `*`,
+//! the text after that character must match the end of the label.
+//!
+//! The comment above each group says what the group tests, and which related tests still run in CI.
+
+use anyhow::{Result, ensure};
+
+const WEEKLY: &[&str] = &[
+    // These tests run the simulation with more seeds, and the model with more sequences. CI runs a few hundred seeds, one
+    // generated sequence, and the recorded sequences whose file names contain "decide", "erase" or "timer".
+    "relay/simulation extended::many_seeds",
+    "postrider/real model::extended::more_",
+    // These entries repeat fault tests on the current server versions or with polling. CI runs the same tests on the default
+    // servers with the WAL source, and repeats other fault tests with polling.
+    "postrider/faults * [current servers]",
+    "postrider/faults relay::spilling::a_request* [polling]",
+    "postrider/faults relay::spilling::reading_pauses* [polling]",
+    "postrider/faults postgres::outages::survives_a_cut* [polling]",
+    // These tests are slow to repeat on the current server versions. CI runs them on the default servers.
+    "postrider/real cli::getting_started::* [current servers]",
+    "postrider/real doctor::* [current servers]",
+    "postrider/real gaps::versioned::extended::random_maintenance* [current servers]",
+    // These tests repeat two scenarios through a connection pooler. CI runs both with direct connections, and uses the pooler
+    // for half of the consumer loops in most other scenarios.
+    "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
+    "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
+    // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
+    // with two frameworks.
+    "inbox/clients conformance::orms::database_sql",
+    "inbox/clients conformance::orms::django",
+    "inbox/clients conformance::orms::jpa",
+    "inbox/clients conformance::orms::prisma",
+    "inbox/clients conformance::orms::sqlalchemy_asyncio",
+    "inbox/clients frameworks::celery",
+    "inbox/clients frameworks::nestjs",
+    "inbox/clients frameworks::spring_amqp",
+    // These tests combine the test helpers and the SQL files with ORMs and migration tools. CI runs the helpers' documented
+    // examples, and applies the SQL files with Alembic.
+    "inbox/clients testing::helpers_work_inside",
+    "inbox/clients testing::sql_files_run_inside_the_transactions_of_more",
+    // These tests use many events. CI lists a small quarantine, measures the relay's memory with a few large rows, and stops a
+    // relay under a steady load.
+    "postrider/real quarantine::list_and_show::extended::large_list",
+    "postrider/faults relay::memory::extended::broker_outage",
+    "postrider/faults relay::memory::extended::large_transaction",
+    "postrider/faults relay::sigterm::extended::a_stop_during_a_backlog",
+    // These tests crash the relay or the broker many times. CI kills a relay three times under load, runs one crash loop, and
+    // kills a relay while it sends spilled events.
+    "postrider/faults relay::sigkill::extended::",
+    "postrider/faults relay::crash_loop::extended::slot_advances",
+    "postrider/faults quarantine::crash_during_retry::",
+    // Each of these tests starts its own broker with a lower frame or channel limit. CI tests only the lowest value of each.
+    "postrider/faults rabbitmq::negotiated_limits::extended::as_many_channels",
+    "postrider/faults rabbitmq::negotiated_limits::extended::frame_max",
+    "postrider/faults rabbitmq::negotiated_limits::extended::relay_uses_fewer",
+    // This test shuts PostgreSQL down while the relay's buffer is full. CI tests the same case with a proxy between them.
+    "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",
+    // This test takes the majority away from a RabbitMQ cluster. CI runs relays against a cluster that loses one node.
+    "postrider/faults rabbitmq::quorum_loss::",
+    // These tests check that Postrider and psql accept the same certificate chains and revocation lists. CI makes that
+    // comparison only for single certificates and for the connection parameters.
+    "postrider/real connections::libpq::extended::certificate_chains",
+    "postrider/real connections::libpq::extended::revocation_lists",
+];
+
+pub(super) fn contains(label: &str) -> bool {
+    WEEKLY.iter().any(|entry| matches(entry, label))
+}
+
+/// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.
+pub(super) fn check_list(labels: &[String]) -> Result<()> {
+    for entry in WEEKLY {
+        let found = labels.iter().any(|label| matches(entry, label));
+        ensure!(found, "find a test for {entry:?}: update the entry in {}", file!());
+    }
+    Ok(())
+}
+
+fn matches(entry: &str, label: &str) -> bool {
+    let (prefix, suffix) = entry.split_once('*').unwrap_or((entry, ""));
+    label.starts_with(prefix) && label.ends_with(suffix)
+}

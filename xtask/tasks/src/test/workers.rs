@@ -1,0 +1,47 @@
+//! Runs jobs in parallel, with a number of test processes that follows the number of cores.
+
+use std::path::Path;
+use std::sync::Mutex;
+
+use testenv::pair;
+
+use super::libtest;
+use super::plan::Job;
+use super::report::Report;
+
+/// The number of test processes that run at a time.
+pub(super) fn count() -> usize {
+    pair::turns()
+}
+
+/// Runs `jobs` in their order. One worker runs the checks first, so that their failures appear early.
+///
+/// Fault tests write at a fixed rate, so they need more CPU time when they are slowed down. Only every third worker
+/// starts with them, which spreads them over the run.
+pub(super) fn run(
+    jobs: Vec<Job<'_>>,
+    shared_pair: Option<&Path>,
+    report: &Report,
+    run_checks: impl FnOnce() + Send,
+) {
+    let queue = Mutex::new(jobs);
+    let next = |prefer_faults: bool| {
+        let mut queue = queue.lock().expect("the lock is not poisoned");
+        let index = queue.iter().position(|job| job.faults == prefer_faults).unwrap_or(0);
+        (index < queue.len()).then(|| queue.remove(index))
+    };
+    let work = &|prefer_faults: bool| {
+        while let Some(job) = next(prefer_faults) {
+            libtest::run_job(&job, shared_pair, report);
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            run_checks();
+            work(false);
+        });
+        for number in 1..count() {
+            scope.spawn(move || work(number % 3 == 2));
+        }
+    });
+}
