@@ -27,7 +27,8 @@ mod tail;
 
 use std::process::ExitCode;
 
-use postrider_postgres::{Admin, Server};
+use postrider_postgres::internal::preflight::{self, Intent};
+use postrider_postgres::{Admin, Error, RelayTarget, Server};
 
 use crate::config::{Config, ConfigError, build};
 use crate::output::{notice, print_stderr};
@@ -66,6 +67,21 @@ fn server(config: &Config) -> Result<Server, ConfigError> {
 
 async fn connect(config: &Config) -> anyhow::Result<Admin> {
     Ok(Admin::connect(&server(config)?).await?)
+}
+
+/// Connects for a command that concerns the configured relay, and calls [`check_configuration`].
+async fn connect_to_relay(config: &Config, intent: Intent) -> anyhow::Result<Admin> {
+    let (target, admin) = (build::target(config)?, connect(config).await?);
+    check_configuration(&admin, &target, intent).await?;
+    Ok(admin)
+}
+
+/// Warns if the configuration differs from what the database records, and fails if the command would harm another outbox.
+async fn check_configuration(admin: &Admin, target: &RelayTarget, intent: Intent) -> Result<(), Error> {
+    for warning in preflight::check_configuration(admin, target, intent).await? {
+        notice(&warning.to_string());
+    }
+    Ok(())
 }
 
 fn exit_code(success: bool) -> ExitCode {

@@ -270,7 +270,7 @@ impl Inspection {
             (Some("pgoutput"), Some(database)) => format!("a slot of the database {database}"),
             (Some(plugin), _) => format!("a slot of the plugin {plugin}"),
         };
-        let free = free_name(&self.database, name);
+        let free = name_after(&self.database, |free| free == name);
         let what = format!("the slot {name} is {kind}");
         let why = format!(
             "the relay needs a permanent pgoutput slot in the database {}; slot names are \
@@ -454,12 +454,12 @@ fn set_tables(tables: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// Suggests a valid slot name for this database: at most 63 lower-case letters, digits and underscores.
-fn free_name(database: &str, taken: &str) -> String {
+/// Suggests a slot name that is derived from `subject`: at most 63 lower-case letters, digits and underscores.
+pub(super) fn name_after(subject: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let letter =
         |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_lowercase() } else { '_' };
-    let name: String = "postrider_".chars().chain(database.chars().map(letter)).take(61).collect();
-    if name == taken { format!("{name}_2") } else { name }
+    let name: String = "postrider_".chars().chain(subject.chars().map(letter)).take(61).collect();
+    if is_taken(&name) { format!("{name}_2") } else { name }
 }
 
 pub(crate) fn add_table(target: &RelayTarget, table: &TableName) -> String {

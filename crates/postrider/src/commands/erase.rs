@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{EventFilter, operator, preflight};
 use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::Columns;
 use serde::Serialize;
 
-use super::{connect, failure, selection, unconfirmed};
+use super::{connect_to_relay, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
 use crate::output::table::{count, escape};
@@ -41,7 +42,8 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     selection::check_aggregates(config, &args.aggregate)?;
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
-    let (admin, target, columns) = (connect(config).await?, build::target(config)?, config.outbox.columns());
+    let (admin, target, columns) =
+        (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?, config.outbox.columns());
     preflight::require_current_schema(&admin).await?;
     let result = if args.yes {
         erase_events(&admin, &target, &columns, &filter, Duration::from_secs(args.wait)).await?

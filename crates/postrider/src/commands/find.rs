@@ -10,7 +10,7 @@ use postrider_relay::Position;
 use serde::Serialize;
 
 use self::queues::Route;
-use super::{connect, selection};
+use super::{connect_to_relay, selection};
 use crate::cli::Find;
 use crate::config::{Config, build};
 use crate::output::payload::Payload;
@@ -18,6 +18,7 @@ use crate::output::shell::quoted;
 use crate::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use crate::output::{notice, print, print_json};
 use postrider_postgres::internal::operator;
+use postrider_postgres::internal::preflight::Intent;
 
 /// Where an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -90,7 +91,7 @@ impl Event {
 pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
     args.filter.require("find")?;
     selection::check_aggregates(config, &args.filter.aggregate)?;
-    let (target, admin) = (build::target(config)?, connect(config).await?);
+    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
     let filter = selection::resolve(&admin, &args.filter).await?;
     // One extra event shows whether the limit truncates the result.
     let found =

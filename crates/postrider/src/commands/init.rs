@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, preflight, setup, source};
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
 
@@ -30,6 +31,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     let target = build::target(config)?;
     let admin = Admin::connect(&server).await?;
+    super::check_configuration(&admin, &target, Intent::SetUp).await?;
     let options = init.creation.options();
     let publishes = init.existing == Some(cli::Existing::Publish);
     let rows = Backfill { columns: config.outbox.columns(), delivered: None };

@@ -2,10 +2,11 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::Pruned;
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::prune;
-use postrider_postgres::{Admin, Pruned};
 
-use super::unconfirmed;
+use super::{connect_to_relay, unconfirmed};
 use crate::cli::Prune;
 use crate::config::{Config, build};
 use crate::output::progress::Progress;
@@ -14,9 +15,9 @@ use crate::output::{notice, print, print_json};
 
 /// Prunes each outbox table. Without `--yes` the rows are only counted.
 pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitCode> {
-    let (server, target) = (super::server(config)?, build::target(config)?);
+    let target = build::target(config)?;
     let retention = build::retention(config, args.older_than);
-    let admin = Admin::connect(&server).await?;
+    let admin = connect_to_relay(config, Intent::UseTables).await?;
     let delivered = prune::delivered_xid(&admin, &target).await.inspect_err(|_| {
         notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;

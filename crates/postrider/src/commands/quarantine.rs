@@ -9,11 +9,12 @@ mod show;
 use std::collections::VecDeque;
 use std::process::ExitCode;
 
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{Admin, Filter, ParkedEvent, SubmittedRequest};
 use postrider_relay::{OperatorAction, Position};
 
-use super::{connect, remap, selection};
+use super::{connect_to_relay, remap, selection};
 use crate::cli;
 use crate::config::{Config, build};
 use crate::output::table::{Table, escape, escape_or_dash, or_dash, size_cell};
@@ -25,7 +26,8 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
     let slot = &config.postgres.slot;
     let submit = async |action: OperatorAction, args: &cli::RequestArgs, remap: bool| {
         let filter = args.filter(action.as_str())?;
-        let admin = connect_for(config, &filter).await?;
+        let intent = if remap { Intent::UseTables } else { Intent::ChangeRelay };
+        let admin = connect_for(config, &filter, intent).await?;
         SubmittedRequest::check_possible(&admin, &build::target(config)?).await?;
         if remap {
             preflight::require_current_schema(&admin).await?;
@@ -34,24 +36,26 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         request::report(&admin, action, &operator::submit(&admin, slot, action, &filter).await?, args).await
     };
     match command {
-        cli::Quarantine::List(args) => list(&connect_for(config, &args.filter()).await?, slot, args).await,
+        cli::Quarantine::List(args) => {
+            list(&connect_for(config, &args.filter(), Intent::Read).await?, slot, args).await
+        }
         cli::Quarantine::Show { args, payload } => {
-            show::show(&connect_for(config, &args.filter()).await?, slot, args, *payload).await
+            show::show(&connect_for(config, &args.filter(), Intent::Read).await?, slot, args, *payload).await
         }
         cli::Quarantine::Retry { remap, args } => submit(OperatorAction::Retry, args, *remap).await,
         cli::Quarantine::Park(args) => submit(OperatorAction::Park, args, false).await,
         cli::Quarantine::Discard { args, yes: true } => submit(OperatorAction::Discard, args, false).await,
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
-            request::preview_discard(&connect_for(config, &filter).await?, slot, &filter, args.output.json)
-                .await
+            let admin = connect_for(config, &filter, Intent::ChangeRelay).await?;
+            request::preview_discard(&admin, slot, &filter, args.output.json).await
         }
     }
 }
 
 /// Connects, and checks that `filter` can find the stored events that it names.
-async fn connect_for(config: &Config, filter: &Filter) -> anyhow::Result<Admin> {
-    let admin = connect(config).await?;
+async fn connect_for(config: &Config, filter: &Filter, intent: Intent) -> anyhow::Result<Admin> {
+    let admin = connect_to_relay(config, intent).await?;
     for key in &filter.aggregates {
         if let Err(refusal) = selection::check_aggregates(config, std::slice::from_ref(key))
             // The lists print the name under which an event is stored, and that name finds it.

@@ -5,12 +5,13 @@
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, setup, source};
 use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
 };
 
-use super::{backfill, connect, exit_code, unconfirmed};
+use super::{backfill, connect_to_relay, exit_code, unconfirmed};
 use crate::cli::Recover;
 use crate::config::{Config, build};
 use crate::output::table::{count, escape};
@@ -23,7 +24,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if !args.dismiss {
         build::publisher(config)?;
     }
-    let admin = connect(config).await?;
+    let admin = connect_to_relay(config, Intent::SetUp).await?;
     let mut backfill_config = config.clone();
     if args.include_filtered {
         backfill_config.outbox.only.clear();

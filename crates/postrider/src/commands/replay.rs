@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::prune::oldest_partition;
 use postrider_postgres::internal::{ReplaySupport, operator, preflight};
 use postrider_postgres::{Admin, RelayTarget, Source};
@@ -16,7 +17,7 @@ use serde::Serialize;
 use self::submission::{Interruption, Submission};
 use self::window::Window;
 use super::backfill::APPROXIMATE_ORDER;
-use super::{connect, exit_code, selection};
+use super::{connect_to_relay, exit_code, selection};
 use crate::cli::Replay;
 use crate::config::{Config, build};
 use crate::output::progress::Progress;
@@ -71,7 +72,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     replay.filter.require("replay")?;
     selection::check_aggregates(config, &replay.filter.aggregate)?;
     let target = build::target(config)?;
-    let admin = connect(config).await?;
+    let admin = connect_to_relay(config, Intent::UseTables).await?;
     let filter = selection::resolve(&admin, &replay.filter).await?;
     let mut found = operator::plan_replay_of(&admin, &target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
@@ -317,7 +318,7 @@ async fn explain(
 
 /// Cancels every replay that has been started for this relay.
 pub(crate) async fn cancel_replays(config: &Config, json: bool) -> anyhow::Result<ExitCode> {
-    let admin = connect(config).await?;
+    let admin = connect_to_relay(config, Intent::ChangeRelay).await?;
     preflight::require_current_schema(&admin).await?;
     if ReplaySupport::of(&admin, &build::target(config)?).await? == ReplaySupport::Basic {
         bail!("cancel the replays: {OUTDATED_RELAY}");

@@ -7,13 +7,14 @@ mod adopt;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, UnsentEvents, preflight, setup};
 use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Reason, Slot, SlotOptions, Source};
 use postrider_relay::Lsn;
 use serde::Serialize;
 
 use super::setup_progress::{print_progress, print_waiting};
-use super::{EXIT_USAGE, connect, unconfirmed};
+use super::{EXIT_USAGE, check_configuration, connect, connect_to_relay, unconfirmed};
 use crate::cli;
 use crate::config::{Config, ConfigError, build};
 use crate::output::table::{self, count, or_dash, print_table, size_cell};
@@ -23,28 +24,33 @@ use crate::run::recovery::named_slot::NamedSlot;
 use crate::run::recovery::plan::{Policy, Step};
 
 pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result<ExitCode> {
-    let server = super::server(config)?;
     let configured = &config.postgres.slot;
     let name = |name: &Option<String>| name.clone().unwrap_or_else(|| configured.clone());
+    // A slot that is named on the command line need not belong to the configured outbox.
+    let connect_for = async |name: &Option<String>| match name {
+        Some(_) => connect(config).await,
+        None => connect_to_relay(config, Intent::ChangeRelay).await,
+    };
     match command {
-        cli::Slot::List(output) => list(&Admin::connect(&server).await?, output.json).await,
+        cli::Slot::List(output) => list(&connect(config).await?, output.json).await,
         cli::Slot::Create { name: wanted, creation, output } => {
             create(config, &name(wanted), creation.options(), output.json).await
         }
         cli::Slot::Forget { name: wanted, yes } => {
-            forget(&Admin::connect(&server).await?, &name(wanted), *yes).await
+            forget(&connect_for(wanted).await?, &name(wanted), *yes).await
         }
         cli::Slot::Adopt { name: wanted, yes, output } => {
             let mut config = config.clone();
             config.postgres.slot = name(wanted);
             let target = build::target(&config)?;
-            adopt::adopt(&config, &Admin::connect(&server).await?, &target, *yes, output.json).await
+            let admin = connect_to_relay(&config, Intent::SetUp).await?;
+            adopt::adopt(&config, &admin, &target, *yes, output.json).await
         }
         cli::Slot::Drop { name: wanted, yes, output } => {
-            drop_slot(config, &Admin::connect(&server).await?, wanted.as_deref(), *yes, output.json).await
+            drop_slot(config, &connect_for(wanted).await?, wanted.as_deref(), *yes, output.json).await
         }
         cli::Slot::Advance { name: wanted, to, yes, output } => {
-            advance(config, &Admin::connect(&server).await?, wanted.as_deref(), *to, *yes, output.json).await
+            advance(config, &connect_for(wanted).await?, wanted.as_deref(), *to, *yes, output.json).await
         }
     }
 }
@@ -143,6 +149,7 @@ struct CreateJson<'a> {
 async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -> anyhow::Result<ExitCode> {
     let target = build::target(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
     let admin = connect(config).await?;
+    check_configuration(&admin, &target, Intent::SetUp).await?;
     let mut created = false;
     let mut print_progress = |progress: Progress| {
         if !json {

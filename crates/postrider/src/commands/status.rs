@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,
@@ -126,6 +127,7 @@ impl Collector<'_> {
             return Ok(report);
         }
         let admin = Admin::connect(&self.server).await?;
+        super::check_configuration(&admin, &self.target, Intent::Read).await?;
         let report = query(&admin, &self.target).await?;
         self.admin = Some(admin);
         Ok(report)

@@ -313,6 +313,10 @@ findings! {
 113 ForeignLogins "foreign_logins" "warning"
     "A member of `postrider_writer` or `postrider_consumer` that has privileges only in other databases may connect to this one."
     "See [Several services on one server](procedures.md#several-services-on-one-server)."
+114 OtherRelay "relay_mismatch" "error"
+    "`postgres.slot` names the relay of another outbox. It is a warning if that setting, `postgres.publication` or \
+     `outbox.table` differs from the database's record in another way."
+    "See [Several outboxes in one database](database.md#several-outboxes-in-one-database)."
 120 StepFailed "step_failed" "error"
     "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."
     "Remove the obstacle that the message names. A fix is printed only if the cause is certain."

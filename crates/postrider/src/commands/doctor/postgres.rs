@@ -27,6 +27,15 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     let connected = format!("PostgreSQL {} answers at {}", admin.version(), admin.endpoint());
     let mut findings = vec![Finding::passed(Side::Postgres, connected)];
     findings.extend(versions::postgres(admin.version()));
+    match preflight::check_configuration(&admin, &target, preflight::Intent::SetUp).await {
+        Ok(problems) => findings.extend(warnings(Code::OtherRelay, problems)),
+        // The fixes of all further findings would change the other outbox's relay.
+        Err(Error::Stop(problem)) => {
+            findings.push(error_finding(Code::OtherRelay, problem.what, problem.why).fixes(problem.cure));
+            return findings;
+        }
+        Err(error) => findings.push(from_error(error)),
+    }
     let polls = preflight::source(&admin, target.slot())
         .await
         .is_ok_and(|source| source == postgres::Source::Polling);
@@ -73,19 +82,11 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         }));
     }
     // The cause of an error has been reported above.
-    for problem in
-        quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await.unwrap_or_default()
-    {
-        let FatalProblem { what, why, cure, .. } = problem;
-        findings.push(Finding::postgres(Code::EarlyEvents, Level::Warning, what, why).fixes(cure));
-    }
+    let early = quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await;
+    findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
     findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
     match preflight::untrusted_code(&admin, &target).await {
-        Ok(problems) => {
-            findings.extend(problems.into_iter().map(|FatalProblem { what, why, cure, .. }| {
-                Finding::postgres(Code::UntrustedFunction, Level::Warning, what, why).fixes(cure)
-            }));
-        }
+        Ok(problems) => findings.extend(warnings(Code::UntrustedFunction, problems)),
         Err(error) => findings.push(from_error(error)),
     }
     findings.extend(foreign_logins(&admin).await.unwrap_or_else(|error| Some(from_error(error))));
@@ -94,6 +95,12 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         Err(error) => findings.push(from_error(error)),
     }
     findings
+}
+
+fn warnings(code: Code, problems: Vec<FatalProblem>) -> impl Iterator<Item = Finding> {
+    problems.into_iter().map(move |FatalProblem { what, why, cure, .. }| {
+        Finding::postgres(code, Level::Warning, what, why).fixes(cure)
+    })
 }
 
 /// Reports pending events whose stored messages differ from what the configuration gives now. This fails if the role may not

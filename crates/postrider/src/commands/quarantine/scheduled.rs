@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Cancellation, RowState, operator, preflight};
 use postrider_postgres::{Admin, Error, Filter, ParkedEvent, RelayTarget, SubmittedRequest};
 use postrider_relay::OperatorAction;
@@ -20,13 +21,13 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn scheduled(config: &Config, command: &Scheduled) -> anyhow::Result<ExitCode> {
     let slot = &config.postgres.slot;
-    let filter = match command {
-        Scheduled::List { filter, .. } => filter.to_query(),
-        Scheduled::Send(args) => args.filter("send")?,
-        Scheduled::Cancel { filter, .. } => filter.required("cancel")?,
-        Scheduled::Remap { filter, .. } => filter.required("rebuild")?,
+    let (filter, intent) = match command {
+        Scheduled::List { filter, .. } => (filter.to_query(), Intent::Read),
+        Scheduled::Send(args) => (args.filter("send")?, Intent::ChangeRelay),
+        Scheduled::Cancel { filter, .. } => (filter.required("cancel")?, Intent::ChangeRelay),
+        Scheduled::Remap { filter, .. } => (filter.required("rebuild")?, Intent::UseTables),
     };
-    let admin = connect_for(config, &filter).await?;
+    let admin = connect_for(config, &filter, intent).await?;
     preflight::require_current_schema(&admin).await?;
     if !operator::has_active_relay(&admin, &build::target(config)?).await? {
         notice(

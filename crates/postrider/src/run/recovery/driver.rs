@@ -51,6 +51,8 @@ struct Memory {
     has_polled: bool,
     /// The warning that the database has gone back is logged, and no session has started since.
     has_warned: bool,
+    /// The configuration has been compared with the recorded relays.
+    has_checked_configuration: bool,
 }
 
 /// Where decoding of a slot starts. This distinguishes the slot from a replacement with the same name.
@@ -153,6 +155,7 @@ impl Driver {
         target: &RelayTarget,
         delivered: Option<&DeliveredPosition>,
     ) -> Result<(Step, Seen), Error> {
+        self.check_configuration_once(admin, target).await?;
         let mut run = Run { driver: self, admin, target, delivered, seen: None, has_lock: false };
         let mut known = *self.known.lock();
         let step = Box::pin(drive(&mut run, &mut known, self.policy)).await;
@@ -162,6 +165,19 @@ impl Driver {
             source::unlock_recovery(admin, target.slot()).await?;
         }
         Ok((step, run.seen.expect("a step follows an observation")))
+    }
+
+    /// Keeps a starting relay from taking over another outbox's slot or lease. Every relay begins with the WAL's policy, also
+    /// if it then polls. Commands make this check when they connect.
+    async fn check_configuration_once(&self, admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+        let is_checked = self.memory.lock().has_checked_configuration;
+        if !is_checked && matches!(self.policy, Policy::Run { source: Source::Wal, .. }) {
+            for warning in preflight::check_configuration(admin, target, preflight::Intent::SetUp).await? {
+                warn!("{warning}");
+            }
+            self.memory.lock().has_checked_configuration = true;
+        }
+        Ok(())
     }
 
     /// Describes the recovery that begins with `step`, if it begins one.
