@@ -26,7 +26,9 @@ use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 
 pub use compat::wait_for_backlogs;
-pub use erase::{Erasure, erase_rows, erase_stored, erase_unstored, erasure_outcome, relays_with_copies};
+pub use erase::{
+    Erasure, Scope, erase_rows, erase_stored, erase_unstored, erasure_outcome, relays_with_copies,
+};
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::{find_events, has_stored_events};
 pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};

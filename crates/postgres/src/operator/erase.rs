@@ -1,6 +1,8 @@
 //! Removes the data of some events from the outbox, its archive and the quarantine, and makes the relays drop those that
 //! they have not stored, for `postrider erase`.
 
+mod scope;
+
 use postrider_relay::Columns;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
@@ -13,7 +15,7 @@ use crate::operator::compat;
 use crate::operator::events::{EventFilter, searchable_outboxes};
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::operator::requests::Withdrawal;
-use crate::operator::spellings::{aggregate_hashes, canonical_uuid, id_spellings};
+use crate::operator::spellings::{aggregate_hashes, id_spellings};
 use crate::operator::stored_events::IS_ERASED;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::untrusted_code::Access;
@@ -21,6 +23,8 @@ use crate::sql::quote::{quoted, text_array};
 use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
+
+pub use scope::Scope;
 
 const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
@@ -68,16 +72,15 @@ pub async fn erase_rows(
     Ok(counts)
 }
 
-/// Erases the matching quarantine rows of all relays, or only counts them. Returns their number, how many of
+/// Erases the matching quarantine rows of the relays in `scope`, or only counts them. Returns their number, how many of
 /// them were undelivered, and the decision.
 pub async fn erase_stored(
     admin: &Admin,
-    target: &RelayTarget,
+    scope: &Scope,
     filter: &EventFilter,
     dry_run: bool,
 ) -> Result<(u64, u64, Withdrawal), Error> {
-    let local_ids = text_array(filter.ids.iter().filter(|id| canonical_uuid(id).is_none()));
-    let others = text_array(relays_of_other_tables(admin, target).await?);
+    let others = text_array(&scope.others);
     // A repeated command waits again for the rows that the relay may still be sending.
     let is_unsettled = SchemaLevel::read(admin).await?.or_null(SchemaLevel::DECISIONS, IS_UNSETTLED);
     let erase = "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))";
@@ -86,7 +89,7 @@ pub async fn erase_stored(
            now() as at, {}
          from postrider.quarantine q
          where (not {IS_ERASED} or {is_unsettled}) and {}
-           and (q.outbox_id = any ({local_ids}) and q.slot = any ({others})) is not true",
+           and q.slot <> all ({others})",
         if dry_run { "null" } else { erase },
         filter.stored_condition()
     );
@@ -103,7 +106,7 @@ pub async fn erase_stored(
     Ok((count, undelivered, Withdrawal { at: result[0].get("at") }))
 }
 
-/// The decision that makes all relays drop the matching events that they have not stored.
+/// The decision that makes the relays drop the matching events that they have not stored.
 #[derive(Debug)]
 pub struct Erasure {
     /// This is `None` if there is no relay, or the schema or the role lacks `postrider.erase_unstored`.
@@ -113,12 +116,8 @@ pub struct Erasure {
 }
 
 /// Commits an [`Erasure`].
-pub async fn erase_unstored(
-    admin: &Admin,
-    target: &RelayTarget,
-    filter: &EventFilter,
-) -> Result<Erasure, Error> {
-    let all = relays(admin, "select slot from postrider.relay order by slot", &[]).await?;
+pub async fn erase_unstored(admin: &Admin, scope: &Scope, filter: &EventFilter) -> Result<Erasure, Error> {
+    let all = scope.slots();
     if !compat::may_call(admin, "erase_unstored").await? {
         return Ok(Erasure { withdrawal: None, outdated: all });
     }
@@ -127,12 +126,10 @@ pub async fn erase_unstored(
         compat::is_applied_at_commit(admin, slot).await?;
     }
     let ids = id_spellings(&filter.ids);
-    let uuids: Vec<_> = ids.iter().filter(|id| canonical_uuid(id).is_some()).collect();
-    let parameters: [Parameter<'_>; 4] = [
+    let parameters: [Parameter<'_>; 3] = [
         (&ids, Type::TEXT_ARRAY),
         (&aggregate_hashes(&filter.aggregates), Type::BYTEA_ARRAY),
-        (&relays_of_other_tables(admin, target).await?, Type::TEXT_ARRAY),
-        (&uuids, Type::TEXT_ARRAY),
+        (&all, Type::TEXT_ARRAY),
     ];
     let rows = commit_separately(admin, include_str!("erase/unstored.sql"), &parameters).await?;
     let outdated = rows.iter().filter(|row| !row.get::<_, bool>("is_followed")).map(|row| row.get("slot"));
@@ -154,7 +151,11 @@ pub async fn erasure_outcome(admin: &Admin, erasure: Withdrawal) -> Result<Optio
 }
 
 /// Returns the relays that have unsent events from before the erasure in `postrider.existing` or `postrider.captured`.
-pub async fn relays_with_copies(admin: &Admin, erasure: Withdrawal) -> Result<Vec<String>, Error> {
+pub async fn relays_with_copies(
+    admin: &Admin,
+    scope: &Scope,
+    erasure: Withdrawal,
+) -> Result<Vec<String>, Error> {
     let mut slots =
         relays(admin, "select slot from postrider.relay where existing_sent < existing_rows", &[]).await?;
     if preflight::has_polling_schema(admin).await? {
@@ -162,15 +163,8 @@ pub async fn relays_with_copies(admin: &Admin, erasure: Withdrawal) -> Result<Ve
             (postrider.polling_status(slot) ->> 'oldest_pending_seconds')::float8 > extract(epoch from clock_timestamp() - $1) end";
         slots.extend(relays(admin, statement, &[(&erasure.at, Type::TIMESTAMPTZ)]).await?);
     }
+    slots.retain(|slot| !scope.others.contains(slot));
     Ok(slots)
-}
-
-/// Returns the relays that read none of the target's tables. For them, an id that is not a UUID names another event.
-async fn relays_of_other_tables(admin: &Admin, target: &RelayTarget) -> Result<Vec<String>, Error> {
-    let statement = "select r.slot from postrider.relay r, jsonb_each(r.coverage -> 'relations') e
-        where r.slot <> $1 group by r.slot having every(e.value ->> 'table' <> all ($2))";
-    let tables: Vec<_> = target.tables().iter().map(ToString::to_string).collect();
-    relays(admin, statement, &[(&target.slot(), Type::TEXT), (&tables, Type::TEXT_ARRAY)]).await
 }
 
 async fn relays(admin: &Admin, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<String>, Error> {

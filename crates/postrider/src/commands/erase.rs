@@ -45,12 +45,19 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     let (admin, target, columns) =
         (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?, config.outbox.columns());
     preflight::require_current_schema(&admin).await?;
+    let scope = operator::Scope::read(&admin, &target).await?;
+    if !scope.others.is_empty() {
+        notice(&format!(
+            "these relays read other tables than outbox.table, and are not affected: {}",
+            scope.others.join(", ")
+        ));
+    }
     let result = if args.yes {
-        erase_events(&admin, &target, &columns, &filter, Duration::from_secs(args.wait)).await?
+        erase_events(&admin, &target, &scope, &columns, &filter, Duration::from_secs(args.wait)).await?
     } else {
         let mut rows =
             BTreeMap::from_iter(operator::erase_rows(&admin, &target, &columns, &filter, true).await?);
-        let (stored, discarded, _) = operator::erase_stored(&admin, &target, &filter, true).await?;
+        let (stored, discarded, _) = operator::erase_stored(&admin, &scope, &filter, true).await?;
         rows.insert(QUARANTINE.to_owned(), stored);
         ResultJson { rows, discarded, ..ResultJson::default() }
     };
@@ -89,13 +96,14 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
 async fn erase_events(
     admin: &Admin,
     target: &RelayTarget,
+    scope: &operator::Scope,
     columns: &Columns,
     filter: &EventFilter,
     wait: Duration,
 ) -> anyhow::Result<ResultJson> {
     // The outbox is first, so that no backfill or replay copies a row afterwards.
     let mut rows = BTreeMap::from_iter(operator::erase_rows(admin, target, columns, filter, false).await?);
-    let erasure = operator::erase_unstored(admin, target, filter).await?;
+    let erasure = operator::erase_unstored(admin, scope, filter).await?;
     if erasure.withdrawal.is_some() {
         // The relays also drop an event that was written between those steps, and its row would look delivered.
         for (table, more) in operator::erase_rows(admin, target, columns, filter, false).await? {
@@ -103,7 +111,7 @@ async fn erase_events(
         }
     }
     let behind = operator::wait_for_backlogs(admin, erasure.outdated, wait).await?;
-    let (stored, undelivered, withdrawal) = operator::erase_stored(admin, target, filter, false).await?;
+    let (stored, undelivered, withdrawal) = operator::erase_stored(admin, scope, filter, false).await?;
     rows.insert(QUARANTINE.to_owned(), stored);
     let mut result =
         ResultJson { erased: true, rows, is_outdated: !behind.is_empty(), behind, ..ResultJson::default() };
@@ -120,7 +128,7 @@ async fn erase_events(
     if let Some(unstored) = erasure.withdrawal {
         result.delivered +=
             operator::erasure_outcome(admin, unstored).await?.map_or(0, |[_, delivered]| delivered);
-        result.copies = operator::relays_with_copies(admin, unstored).await?;
+        result.copies = operator::relays_with_copies(admin, scope, unstored).await?;
     }
     Ok(result)
 }
