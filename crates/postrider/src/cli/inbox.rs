@@ -52,12 +52,19 @@ pub(crate) enum Inbox {
         source: Option<String>,
     },
     /// Give up deferred messages, or delete the row of a failed or unreconciled message that will not be delivered again
+    #[command(
+        mut_group("messages", |group| group.required(false)),
+        group(ArgGroup::new("selection").required(true).multiple(true).args(["id", "aggregate", "number", "all", "stopped"]))
+    )]
     Discard {
         #[command(flatten)]
         messages: MessageSelection,
         /// The message source, needed with --id if the consumer sets one
         #[arg(long, value_name = "SOURCE")]
         source: Option<String>,
+        /// Discard only the stopped messages, so that those behind them continue
+        #[arg(long, conflicts_with_all = ["id", "number"])]
+        stopped: bool,
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,

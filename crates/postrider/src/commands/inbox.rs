@@ -12,6 +12,7 @@ use postrider_postgres::internal::deferred::{PAGE, Selection, oldest_first};
 use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRecord, Prunable};
 
+use self::deferred::Extent;
 use crate::cli::{Inbox, MessageSelection};
 use crate::config::Config;
 use crate::output::notice;
@@ -55,11 +56,13 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
                 Target::Many(selection) => deferred::retry(admin, selection, false).await,
             }
         }
-        Inbox::Discard { messages, source, yes } => {
+        Inbox::Discard { messages, source, stopped, yes } => {
             match resolve(admin, messages, source_to_change(messages, source.as_deref())).await? {
                 Target::Row(record) => rows::discard(admin, &record, *yes).await,
-                Target::One(selection) | Target::Many(selection) => {
-                    deferred::discard(admin, selection, *yes).await
+                Target::One(selection) => deferred::discard(admin, selection, Extent::Message, *yes).await,
+                Target::Many(selection) => {
+                    let extent = if *stopped { Extent::Stopped } else { Extent::Aggregates };
+                    deferred::discard(admin, selection, extent, *yes).await
                 }
             }
         }

@@ -82,20 +82,70 @@ pub(super) async fn retry(
     Ok(exit_code(stopped == 0))
 }
 
-pub(super) async fn discard(admin: &Admin, mut selection: Selection, yes: bool) -> anyhow::Result<ExitCode> {
-    let totals = freeze(admin, &mut selection).await?;
+/// Which messages of an aggregate a discard applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The one that is named by its id or number.
+    Message,
+    /// Those that are stopped.
+    Stopped,
+    /// All of them.
+    Aggregates,
+}
+
+/// Lists the stopped messages before any is discarded, because a follower may stop as soon as its head is gone.
+async fn list_stopped(admin: &Admin, mut selection: Selection) -> anyhow::Result<(Vec<Name>, Totals)> {
+    let (mut names, mut totals) = (Vec::new(), Totals::default());
+    while let page @ [.., last] = &deferred::oldest_first(admin, &selection, Some(true), PAGE).await?[..] {
+        selection.skip_through(last.number);
+        for message in page {
+            names.push(message.name());
+            totals.messages += 1;
+            totals.bytes += message.bytes.cast_unsigned();
+        }
+    }
+    if names.is_empty() {
+        bail!("find such a stopped message: see `postrider inbox list`");
+    }
+    Ok((names, totals))
+}
+
+fn describe_discard(totals: Totals, extent: Extent) -> String {
+    let others = match extent {
+        Extent::Message | Extent::Stopped => ", and the later messages of each aggregate would continue",
+        Extent::Aggregates if totals.not_stopped == 0 => "",
+        Extent::Aggregates => {
+            ", including any that only wait behind a failed one; use --stopped to discard only the stopped messages"
+        }
+    };
+    format!(
+        "{} ({}; {} stopped, {} retrying or blocked) would be deleted and never be handled{others}; nothing was \
+         deleted, add --yes to confirm",
+        count(totals.messages, "deferred message"),
+        bytes(totals.bytes),
+        totals.messages - totals.not_stopped,
+        totals.not_stopped
+    )
+}
+
+pub(super) async fn discard(
+    admin: &Admin,
+    mut selection: Selection,
+    extent: Extent,
+    yes: bool,
+) -> anyhow::Result<ExitCode> {
+    let (stopped, totals) = match extent {
+        Extent::Stopped => list_stopped(admin, selection.clone()).await?,
+        Extent::Message | Extent::Aggregates => (Vec::new(), freeze(admin, &mut selection).await?),
+    };
     if !yes {
-        return Ok(unconfirmed(&format!(
-            "{} ({}; {} stopped, {} retrying or blocked) would be deleted and never be handled, and the later \
-             messages of each aggregate would continue; nothing was deleted, add --yes to confirm",
-            count(totals.messages, "deferred message"),
-            bytes(totals.bytes),
-            totals.messages - totals.not_stopped,
-            totals.not_stopped
-        )));
+        return Ok(unconfirmed(&describe_discard(totals, extent)));
     }
     let mut discarded = 0;
-    let result = discard_all(admin, selection, &mut discarded).await;
+    let result = match extent {
+        Extent::Stopped => discard_each(admin, &stopped, &mut discarded).await,
+        Extent::Message | Extent::Aggregates => discard_all(admin, selection, &mut discarded).await,
+    };
     print(&format!("discarded {discarded} of {}\n", count(totals.messages, "deferred message")))?;
     result?;
     if discarded < totals.messages {
@@ -111,28 +161,27 @@ pub(super) async fn discard(admin: &Admin, mut selection: Selection, yes: bool) 
 async fn discard_all(admin: &Admin, mut selection: Selection, discarded: &mut u64) -> anyhow::Result<()> {
     let mut in_order = LastFirst::default();
     while let page @ [_, ..] = &in_order.next_page(admin, &selection).await?[..] {
-        for name in page {
-            *discarded += u64::from(discard_one(admin, name).await?);
-        }
+        discard_each(admin, page, discarded).await?;
     }
     // What remains are mismatches and messages without an id.
     while let page @ [.., last] = &deferred::oldest_first(admin, &selection, None, PAGE).await?[..] {
         selection.skip_through(last.number);
-        for message in page {
-            *discarded += u64::from(discard_one(admin, &message.name()).await?);
-        }
+        let names: Vec<_> = page.iter().map(deferred::Message::name).collect();
+        discard_each(admin, &names, discarded).await?;
     }
     Ok(())
 }
 
-async fn discard_one(admin: &Admin, name: &Name) -> anyhow::Result<bool> {
-    let is_discarded = deferred::discard(admin, name.number).await?;
-    if is_discarded {
-        print(&format!("discarded {}\n", describe(name)))?;
-    } else {
-        notice(&format!("{} has been handled or discarded meanwhile", describe(name)));
+async fn discard_each(admin: &Admin, names: &[Name], discarded: &mut u64) -> anyhow::Result<()> {
+    for name in names {
+        if deferred::discard(admin, name.number).await? {
+            *discarded += 1;
+            print(&format!("discarded {}\n", describe(name)))?;
+        } else {
+            notice(&format!("{} has been handled or discarded meanwhile", describe(name)));
+        }
     }
-    Ok(is_discarded)
+    Ok(())
 }
 
 /// For example, `E-42 of order/42 (number 7)`.

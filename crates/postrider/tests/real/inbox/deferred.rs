@@ -104,6 +104,28 @@ async fn deferred_messages_are_listed_shown_retried_and_discarded() -> Result<()
 }
 
 #[tokio::test]
+async fn only_a_discard_of_the_stopped_messages_lets_their_followers_continue() -> Result<()> {
+    let (_scope, sql, program) = inbox("deferred stopped").await?;
+    sql.batch_execute(
+        "select defer('A-1', 'order/1', 'poison'); select defer('A-2', 'order/1', null); select defer('A-3', 'order/1', null);
+         select defer('B-1', 'order/2', 'poison'); select defer('C-1', 'order/3', 'failed')",
+    )
+    .await?;
+    expect_error(&program, "inbox discard --consumer w --yes", 2, "required").await?;
+    for selector in ["--aggregate order/1", "--all"] {
+        let line = format!("inbox discard --consumer w {selector}");
+        let (_, preview) = expect(&program, &line, 2).await?;
+        ensure!(preview.contains("use --stopped") && !preview.contains("continue"), "{preview}");
+        expect_error(&program, &format!("{line} --stopped"), 2, "1 stopped, 0 retrying or blocked").await?;
+        let (report, _) = expect(&program, &format!("{line} --stopped --yes"), 0).await?;
+        ensure!(report.ends_with("discarded 1 of 1 deferred message\n"), "{report}");
+    }
+    expect_error(&program, "inbox discard --consumer w --stopped --yes", 1, "such a stopped message").await?;
+    assert_eq!(listed(&program, "").await?, "A-2 retrying, A-3 blocked, C-1 retrying");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_discard_starts_with_the_last_message_and_reports_one_that_was_handled() -> Result<()> {
     let (scope, sql, program) = inbox("deferred discard").await?;
     // The head arrives last, and there are more followers than fit on a page.
