@@ -17,8 +17,8 @@ use crate::error::Error;
 use crate::sql::target::RelayTarget;
 
 pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
-pub use delivered::delivered_xid;
-pub(crate) use delivered::{own_published_xid, passed_rows};
+pub(crate) use delivered::own_limits;
+pub use delivered::{Limits, delivered_xid};
 pub use inbox::{inbox_prunable, prune_inbox};
 pub use outbox::{check_partitions, mark_published, oldest_partition, outbox_prune};
 

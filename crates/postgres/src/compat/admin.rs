@@ -314,7 +314,8 @@ impl Admin {
         dry_run: bool,
         on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Pruned, Error> {
-        prune::outbox_prune(self, target, table, retention, delivered, dry_run, on_progress).await
+        let limits = prune::Limits::read(self, target, delivered).await?;
+        prune::outbox_prune(self, target, table, retention, &limits, dry_run, on_progress).await
     }
 
     /// Commits a logical message with this prefix and content; returns once it is committed. The commit does not

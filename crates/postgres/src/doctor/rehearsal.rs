@@ -221,14 +221,20 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
             .await
             .map(|()| None);
     }
-    let mut untried = None;
-    for outbox in &source::outboxes(admin, target, target.mapping()).await? {
-        untried = untried.or(match feature {
-            Feature::Pruning(retention) => {
-                Box::pin(prune::rehearsal::prune(admin, target, outbox, retention)).await?
+    let (outboxes, mut untried) = (source::outboxes(admin, target, target.mapping()).await?, None);
+    let limits = match feature {
+        Feature::Pruning(_) | Feature::Marking(_) => {
+            Some(prune::Limits::read(admin, target, prune::delivered_xid(admin, target).await?).await?)
+        }
+        _ => None,
+    };
+    for outbox in &outboxes {
+        untried = untried.or(match (feature, &limits) {
+            (Feature::Pruning(retention), Some(limits)) => {
+                Box::pin(prune::rehearsal::prune(admin, target, outbox, retention, limits)).await?
             }
-            Feature::Marking(setting) => {
-                Box::pin(prune::rehearsal::mark(admin, target, outbox, setting)).await?
+            (Feature::Marking(setting), Some(limits)) => {
+                Box::pin(prune::rehearsal::mark(admin, outbox, setting, limits)).await?
             }
             _ => rehearse_copy(admin, target, outbox).await.map(|()| None)?,
         });

@@ -87,11 +87,11 @@ pub async fn find_events(
     preflight::require_current_schema(admin).await?;
     let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
     let is_active = has_active_relay(admin, target).await?;
-    let point = prune::own_published_xid(admin, target, is_active).await?;
+    let limits = prune::own_limits(admin, target, is_active).await?;
     let mut passed = std::collections::BTreeMap::new();
     for outbox in &outboxes {
-        if let Ok(point) = point {
-            passed.insert(outbox.oid, prune::passed_rows(admin, target, outbox, point).await?.condition);
+        if let Ok(limits) = &limits {
+            passed.insert(outbox.oid, limits.passed_rows(admin, outbox).await?.condition);
         }
     }
     let gaps = preflight::inspect(admin, target).await?.gaps();
@@ -113,7 +113,7 @@ pub async fn find_events(
         let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
         let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
 
-        let proof = match (&point, gap) {
+        let proof = match (&limits, gap) {
             (Err(problem), _) => RowProof::Unusable(problem.clone()),
             (_, Some(gap)) => RowProof::Gap(gap.clone()),
             _ if result.get("may_be_skipped") => RowProof::Skipped,

@@ -110,12 +110,12 @@ async fn count_in_outbox(
     includes_due: bool,
 ) -> Result<u64, Error> {
     let what = "look for unread scheduled events";
-    let point = prune::own_published_xid(admin, target, false).await?;
+    let limits = prune::own_limits(admin, target, false).await?;
     let (outboxes, mut count) = (source::outboxes(admin, target, columns).await?, 0);
     for outbox in &outboxes {
         let Some(due) = outbox.due_time() else { continue };
-        let is_passed = match point {
-            Ok(point) => prune::passed_rows(admin, target, outbox, point).await?.condition,
+        let is_passed = match &limits {
+            Ok(limits) => limits.passed_rows(admin, outbox).await?.condition,
             // Without a usable slot, no row is known to be acknowledged.
             Err(_) => "false".to_owned(),
         };

@@ -26,10 +26,12 @@ pub(crate) const WRITE_WAL: &str = "select pg_current_xact_id()";
 
 const BEHIND: &str = include_str!("delivered/relays_behind.sql");
 
-/// Reads the limits of all relays for the table with OID $5 and its partitions.
-const DELIVERED_BELOW: &str = "
-select slot, relation, below, held from postrider.delivered_below($1, $2, $3, $4)
-where relation in (select relid::oid from pg_partition_tree($5::oid) union select $5::oid)";
+/// Reads the limits of all relays.
+const DELIVERED_BELOW: &str =
+    "select slot, relation, below, held from postrider.delivered_below($1, $2, $3, $4)";
+
+/// Lists the table with OID $1 and its partitions.
+const RELATIONS: &str = "select relid::oid as relation from pg_partition_tree($1::oid) union select $1::oid";
 
 /// How long to wait for the relays to catch up before falling back to their checkpoints.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -117,21 +119,21 @@ pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result
     wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
 }
 
-/// Returns the same as [`published_xid`], but considers only the target's relay, which need not be running. The function
+/// Returns the limits at [`published_xid`], but considers only the target's relay, which need not be running. The function
 /// waits for that relay to catch up only if `waits` is true.
 ///
 /// It returns `Ok(Err(problem))` if the relay's position cannot be trusted, for example because its slot is lost.
-pub(crate) async fn own_published_xid(
+pub(crate) async fn own_limits(
     admin: &Admin,
     target: &RelayTarget,
     waits: bool,
-) -> Result<Result<DeliveredXid, FatalProblem>, Error> {
+) -> Result<Result<Limits, FatalProblem>, Error> {
     let limit = if waits { CATCH_UP_TIMEOUT } else { Duration::ZERO };
     let point =
         async { wait_for_poller(admin, target, passed_xid(admin, target, true, limit).await?, limit).await };
     match point.await {
         Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Ok(Err(*problem)),
-        point => point.map(Ok),
+        point => Limits::read(admin, target, point?).await.map(Ok),
     }
 }
 
@@ -160,57 +162,82 @@ async fn wait_for_poller(
     Ok(point)
 }
 
-/// Finds the rows that are behind every relay and outside every gap. A partition that appears after this
-/// call matches no row.
-pub(crate) async fn passed_rows(
-    admin: &Admin,
-    target: &RelayTarget,
-    outbox: &Outbox,
+/// How far the relays have come in each table and partition.
+///
+/// Reading this checks the coverage of all tables, so read it once and use it for each of them.
+#[derive(Debug)]
+pub struct Limits {
     point: DeliveredXid,
-) -> Result<Passed, Error> {
-    let DeliveredXid { xid, lsn, has_coverage, .. } = point;
-    let statement = if has_coverage {
-        DELIVERED_BELOW.to_owned()
-    } else {
-        // Until `init` upgrades the schema, only the position of this relay's slot is known.
-        format!(
-            "select $1 as slot, t.relid as relation, null as held,
-               greatest(0, {}, case when s.confirmed_flush_lsn >= $4 then $3 end) as below
-             from pg_replication_slots s, (select relid::oid from pg_partition_tree($5::oid) union select $5::oid) t
-             where s.slot_name = $1 and s.wal_status <> 'lost'",
-            full_xid("s.catalog_xmin")
-        )
-    };
-    let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
-    let parameters: [Parameter<'_>; 5] = [
-        (&target.slot(), Type::TEXT),
-        (&tables, Type::TEXT_ARRAY),
-        (&xid, Type::INT8),
-        (&PgLsn::from(lsn.0), Type::PG_LSN),
-        (&outbox.oid, Type::OID),
-    ];
-    let (mut limits, mut holds) = (BTreeMap::<u32, i64>::new(), BTreeSet::new());
-    for row in admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, &statement, &parameters).await? {
-        let slot: String = row.get("slot");
-        if point.is_for_own_slot && slot != target.slot() {
-            continue;
+    relations: BTreeMap<u32, Limit>,
+}
+
+#[derive(Debug)]
+struct Limit {
+    /// Every relay has passed the rows of earlier transactions.
+    below: i64,
+    /// The slots that hold rows back, each with the column `held` of `postrider.delivered_below`.
+    holds: BTreeSet<(String, String)>,
+}
+
+impl Limits {
+    /// Compares the relays with `point`. A partition that appears after this call has no passed row.
+    pub async fn read(admin: &Admin, target: &RelayTarget, point: DeliveredXid) -> Result<Self, Error> {
+        let DeliveredXid { xid, lsn, has_coverage, .. } = point;
+        let statement = if has_coverage {
+            DELIVERED_BELOW.to_owned()
+        } else {
+            // Until `init` upgrades the schema, only the position of this relay's slot is known.
+            format!(
+                "select $1 as slot, t.relid as relation, null as held,
+                   greatest(0, {}, case when s.confirmed_flush_lsn >= $4 then $3 end) as below
+                 from pg_replication_slots s, unnest($2::regclass[]) root,
+                   lateral (select relid::oid from pg_partition_tree(root) union select root::oid) t
+                 where s.slot_name = $1 and s.wal_status <> 'lost'",
+                full_xid("s.catalog_xmin")
+            )
+        };
+        let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
+        let parameters: [Parameter<'_>; 4] = [
+            (&target.slot(), Type::TEXT),
+            (&tables, Type::TEXT_ARRAY),
+            (&xid, Type::INT8),
+            (&PgLsn::from(lsn.0), Type::PG_LSN),
+        ];
+        let mut relations = BTreeMap::new();
+        for row in admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, &statement, &parameters).await? {
+            let slot: String = row.get("slot");
+            if point.is_for_own_slot && slot != target.slot() {
+                continue;
+            }
+            let limit =
+                relations.entry(row.get("relation")).or_insert(Limit { below: xid, holds: BTreeSet::new() });
+            limit.below = limit.below.min(row.get("below"));
+            limit.holds.extend(row.get::<_, Option<String>>("held").map(|held| (slot, held)));
         }
-        let limit = limits.entry(row.get("relation")).or_insert(xid);
-        *limit = row.get::<_, i64>("below").min(*limit);
-        holds.extend(row.get::<_, Option<String>>("held").map(|held| (slot, held)));
+        Ok(Self { point, relations })
     }
-    let mut held_by = BTreeSet::new();
-    for (slot, held) in holds {
-        held_by.insert(explain(preflight::source(admin, &slot).await?, &slot, &held));
+
+    /// Finds the rows of one table that are behind every relay and outside every gap.
+    pub(crate) async fn passed_rows(&self, admin: &Admin, outbox: &Outbox) -> Result<Passed, Error> {
+        let (mut cases, mut holds) = (Vec::new(), BTreeSet::new());
+        for row in admin.query(WHAT, Operation::Relay, RELATIONS, &[&outbox.oid.to_string()]).await? {
+            let relation: u32 = row.get("relation");
+            if let Some(limit) = self.relations.get(&relation) {
+                cases.push(format!("when {relation} then nullif({}, 0)", limit.below));
+                holds.extend(&limit.holds);
+            }
+        }
+        let mut held_by = BTreeSet::new();
+        for (slot, held) in holds {
+            held_by.insert(explain(preflight::source(admin, slot).await?, slot, held));
+        }
+        let condition = if cases.is_empty() {
+            "false".to_owned()
+        } else {
+            format!("({} < case o.tableoid::bigint {} end) is true", full_xid("o.xmin"), cases.join(" "))
+        };
+        Ok(Passed { condition, held_by: held_by.into_iter().collect() })
     }
-    let cases: Vec<String> =
-        limits.iter().map(|(oid, limit)| format!("when {oid} then nullif({limit}, 0)")).collect();
-    let condition = if cases.is_empty() {
-        "false".to_owned()
-    } else {
-        format!("({} < case o.tableoid::bigint {} end) is true", full_xid("o.xmin"), cases.join(" "))
-    };
-    Ok(Passed { condition, held_by: held_by.into_iter().collect() })
 }
 
 /// An SQL condition that holds if the event of the row `o` may be undelivered in any relay's quarantine.
@@ -220,9 +247,9 @@ pub(crate) async fn passed_rows(
 pub(super) async fn quarantined_rows(
     admin: &Admin,
     outbox: &Outbox,
-    point: DeliveredXid,
+    limits: &Limits,
 ) -> Result<String, Error> {
-    let what = "read the quarantine";
+    let (what, point) = ("read the quarantine", limits.point);
     let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
     let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
     let id = outbox.part(Role::Id);

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::Row;
 
-use super::delivered::{DeliveredXid, passed_rows, published_xid, quarantined_rows};
+use super::delivered::{Limits, published_xid, quarantined_rows};
 use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention, archive_statement, with_due_time};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
@@ -100,12 +100,12 @@ pub async fn outbox_prune(
     target: &RelayTarget,
     table: &TableName,
     retention: &Retention,
-    delivered: DeliveredXid,
+    limits: &Limits,
     dry_run: bool,
     on_progress: &mut (dyn FnMut(u64, u64) + Send),
 ) -> Result<Pruned, Error> {
     require_prunable_safely(admin, target, table, dry_run).await?;
-    let pruned = prune_table(admin, target, table, retention, delivered, dry_run, on_progress).await;
+    let pruned = prune_table(admin, target, table, retention, limits, dry_run, on_progress).await;
     pruned.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))
 }
 
@@ -128,7 +128,7 @@ async fn prune_table(
     target: &RelayTarget,
     table: &TableName,
     retention: &Retention,
-    delivered: DeliveredXid,
+    limits: &Limits,
     dry_run: bool,
     on_progress: &mut (dyn FnMut(u64, u64) + Send),
 ) -> Result<Pruned, Error> {
@@ -153,8 +153,8 @@ async fn prune_table(
             drop_partitions(admin, target, retention, &mut pruned).await?;
         }
     }
-    let passed = passed_rows(admin, target, &outbox, delivered).await?;
-    let quarantined = quarantined_rows(admin, &outbox, delivered).await?;
+    let passed = limits.passed_rows(admin, &outbox).await?;
+    let quarantined = quarantined_rows(admin, &outbox, limits).await?;
     let conditions = Conditions { old, passed: passed.condition, quarantined };
     let (statement, is_deletable) = (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
     let (mut done, mut checked) = (0, Instant::now());
@@ -365,43 +365,49 @@ pub async fn mark_published(
 ) -> Result<u64, Error> {
     let Some(setting) = target.published_at() else { return Ok(0) };
     admin.set(MARK, SETTINGS).await?;
-    let mut marked = 0;
+    let (mut marked, mut limits) = (0, None);
     for outbox in source::outboxes(admin, target, target.mapping()).await? {
         let column = PublishedColumn::find(&outbox, setting)?;
         preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
         let (table, role) = (&outbox.name, quoted(&admin.0.server.user));
-        marked += mark_table(admin, target, &outbox, &column, filter).await.map_err(|error| {
-            error.if_denied_on(&[&table.schema, &table.table], |problem| {
-                problem.why = format!("role {role} must be able to read and update the outbox");
-                problem.cure = vec![
-                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
-                    format!("grant select, update on {table} to {role}"),
-                ];
-            })
-        })?;
+        marked +=
+            mark_table(admin, target, &outbox, &column, filter, &mut limits).await.map_err(|error| {
+                error.if_denied_on(&[&table.schema, &table.table], |problem| {
+                    problem.why = format!("role {role} must be able to read and update the outbox");
+                    problem.cure = vec![
+                        format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                        format!("grant select, update on {table} to {role}"),
+                    ];
+                })
+            })?;
     }
     Ok(marked)
 }
 
+/// The first table that has unmarked rows fills `limits` for the others.
 async fn mark_table(
     admin: &Admin,
     target: &RelayTarget,
     outbox: &Outbox,
     column: &PublishedColumn,
     filter: Option<&RowFilter>,
+    limits: &mut Option<Limits>,
 ) -> Result<u64, Error> {
     let unmarked = format!("from {} o where {}", outbox.from(), column.is_unmarked);
     // `delivered_xid` writes WAL, which an idle outbox should not cause.
     if retry_while_locked(admin, MARK, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
         return Ok(0);
     }
-    let delivered = published_xid(admin, target).await?;
+    let limits = match limits {
+        Some(limits) => limits,
+        None => limits.insert(Limits::read(admin, target, published_xid(admin, target).await?).await?),
+    };
     // Check again, because the wait for the relays can take seconds.
     preflight::require_trusted_code(admin, &outbox.name, Access::Update)
         .await
         .map_err(|error| Error::outage(MARK, error))?;
-    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
-    let quarantined = quarantined_rows(admin, outbox, delivered).await?;
+    let passed = limits.passed_rows(admin, outbox).await?.condition;
+    let quarantined = quarantined_rows(admin, outbox, limits).await?;
     let mut inputs = outbox.clone();
     inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
     let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();

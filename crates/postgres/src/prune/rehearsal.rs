@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
-use super::delivered::{delivered_xid, passed_rows, quarantined_rows};
+use super::delivered::{Limits, quarantined_rows};
 use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
 use super::outbox::{count_marks, require_prunable_safely, update_statement, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -100,6 +100,7 @@ pub(crate) async fn prune(
     target: &RelayTarget,
     outbox: &Outbox,
     retention: &Retention,
+    limits: &Limits,
 ) -> Result<Untried, Error> {
     const WHAT: &str = "prune the outbox";
     let table = &outbox.name;
@@ -111,10 +112,9 @@ pub(crate) async fn prune(
         Some(name) => Some(archive_statement(admin, outbox, name).await?),
         None => None,
     };
-    let delivered = delivered_xid(admin, target).await?;
-    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
+    let passed = limits.passed_rows(admin, outbox).await?.condition;
     let delete = async {
-        let quarantined = quarantined_rows(admin, outbox, delivered).await?;
+        let quarantined = quarantined_rows(admin, outbox, limits).await?;
         let sample = Sample::find(admin, WHAT, outbox, "true").await?;
         let (is_sample, relation, page) = sample
             .as_ref()
@@ -150,15 +150,14 @@ pub(crate) async fn prune(
 /// Tries to fill `outbox.published_at` in a row that lacks it.
 pub(crate) async fn mark(
     admin: &Admin,
-    target: &RelayTarget,
     outbox: &Outbox,
     setting: &str,
+    limits: &Limits,
 ) -> Result<Untried, Error> {
     const WHAT: &str = "fill outbox.published_at";
     let column = PublishedColumn::find(outbox, setting)?;
     preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
-    let delivered = delivered_xid(admin, target).await?;
-    let passed = passed_rows(admin, target, outbox, delivered).await?.condition;
+    let passed = limits.passed_rows(admin, outbox).await?.condition;
     let update = update_statement(outbox, &column, &passed);
     admin.rehearse(WHAT, admin.query(WHAT, Operation::Relay, &update, &["0", ""])).await?;
     let search = Sample::find(admin, WHAT, outbox, &column.is_unmarked);

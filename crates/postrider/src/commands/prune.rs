@@ -21,12 +21,13 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     let delivered = prune::delivered_xid(&admin, &target).await.inspect_err(|_| {
         notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;
+    let limits = prune::Limits::read(&admin, &target, delivered).await?;
     let (mut tables, counts_only) = (Vec::new(), !args.yes);
     for table in target.tables() {
         let mut progress = Progress::begin("batches deleted", 1);
         let mut on_progress = |done, all| progress.set_done_and_total(done, all);
         let pruned =
-            prune::outbox_prune(&admin, &target, table, &retention, delivered, counts_only, &mut on_progress)
+            prune::outbox_prune(&admin, &target, table, &retention, &limits, counts_only, &mut on_progress)
                 .await?;
         drop(progress);
         if !args.output.json && (args.yes || args.dry_run) {

@@ -28,11 +28,11 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
 
 async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> Result<Vec<Pruned>, Error> {
     let admin = Admin::connect(server).await?;
-    let delivered = prune::delivered_xid(&admin, target).await?;
+    let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     let mut tables = Vec::new();
     for table in target.tables() {
         tables.push(
-            prune::outbox_prune(&admin, target, table, retention, delivered, false, &mut |_, _| {}).await?,
+            prune::outbox_prune(&admin, target, table, retention, &limits, false, &mut |_, _| {}).await?,
         );
     }
     Ok(tables)

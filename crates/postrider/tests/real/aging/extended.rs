@@ -140,7 +140,12 @@ async fn excesses(
                     // A look-up in a larger index can take one more buffer.
                     Cost { statements: before.statements * 10, buffers: before.buffers * 15 }
                 }
-                Tenants => Cost { statements: before.statements * 10, buffers: before.buffers * 15 },
+                // The standard outbox is one more table, so their number grows by less than ten times.
+                Tenants => {
+                    let tenants = i64::from(dimension.base());
+                    let linear = |cost: i64| cost * (tenants * 10 + 1) / (tenants + 1);
+                    Cost { statements: linear(before.statements), buffers: linear(before.buffers) }
+                }
                 // A partition adds its catalog entries, but no statement, and nothing for each stored record.
                 Partitions => {
                     Cost { buffers: before.buffers + i64::from(dimension.base()) * 9 * 400, ..before }

@@ -25,7 +25,8 @@ impl Dimension {
             Self::Rows | Self::InboxRows => 2000,
             Self::StoredEvents | Self::Cancellations | Self::Timers => 300,
             Self::Partitions => 4,
-            Self::Tenants => 2,
+            // With fewer tables, the fixed cost of a command hides a cost that grows with their square.
+            Self::Tenants => 5,
         }
     }
 }
