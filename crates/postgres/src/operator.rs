@@ -17,6 +17,7 @@ pub(crate) mod scheduled;
 mod spellings;
 pub(crate) mod stored_events;
 pub(crate) mod table_sample;
+mod unread;
 
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -43,9 +44,10 @@ pub use replay::{parked_replay_rows, plan_replay_of, submit_replay_rows};
 pub use requests::{
     check_relay_reads_requests, event_results, request_progress, result_counts, send_scheduled, submit,
 };
-pub use scheduled::{Unstored, count_unstored, sample_pending, scheduled_events};
+pub use scheduled::{sample_pending, scheduled_events};
 pub use stored_events::{retried_positions, stored_events_at};
 pub use table_sample::{describe_table, read_last_rows, read_recent_rows};
+pub use unread::Unread;
 
 /// Commits the test event as a logical decoding message, which needs no table and no table privileges. The commit does
 /// not wait for a synchronous standby.

@@ -24,6 +24,7 @@ mod slot;
 mod sql;
 mod status;
 mod tail;
+mod unread;
 
 use std::process::ExitCode;
 

@@ -47,7 +47,7 @@ pub struct SubmittedRequest {
     /// The end of the source when the rows were selected. Later events are not part of the request.
     chosen_lsn: PgLsn,
     /// The snapshot in which the aggregates were selected.
-    snapshot: Option<String>,
+    pub(super) snapshot: Option<String>,
     effect: Effect,
 }
 

@@ -1,35 +1,19 @@
 //! Queries behind `postrider scheduled`. Scheduled events are rows of `postrider.quarantine`.
 
-use std::time::Duration;
-
-use postrider_relay::{Columns, Position, Role};
+use postrider_relay::Position;
 use tokio_postgres::types::Type;
 
-use super::compat::{CANCEL_BY_ID, wait_for_backlogs};
-use super::events::{EventFilter, unix_us, with_select_grants};
+use super::compat::CANCEL_BY_ID;
 use super::filter::{Condition, Filter};
-use super::find::cancelled_us;
-use super::quarantine_view::{ParkedEvent, SCAN_TIMEOUT, document, event_json, query_quarantine, unreadable};
-use super::replay::control::has_active_relay;
+use super::quarantine_view::{ParkedEvent, document, event_json, query_quarantine, unreadable};
 use super::requests::Withdrawal;
-use super::stored_events::IS_REPLAY;
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::position::position;
 use crate::sql::state::RowState::{Cancelled, Scheduled};
-use crate::sql::target::RelayTarget;
-use crate::{preflight, prune, source};
 
 const WHAT: &str = "list the scheduled events";
-
-/// How long [`count_unstored`] waits for a running relay to catch up before it searches the outbox.
-const FIRST_WAIT: Duration = Duration::from_millis(1500);
-
-/// How much longer [`count_unstored`] waits if the first search has found events.
-const SECOND_WAIT: Duration = Duration::from_secs(5);
 
 /// Returns the events at these positions that are still scheduled, each with its due time in RFC 3339 format.
 pub async fn scheduled_events(
@@ -54,103 +38,6 @@ pub async fn sample_pending(admin: &Admin, slot: &str) -> Result<Vec<Position>, 
     let rows = query_quarantine(admin, WHAT, include_str!("scheduled/sample.sql"), &Condition::of_slot(slot))
         .await?;
     rows.iter().map(|row| position(row, 0)).collect::<Result<_, _>>().map_err(unreadable)
-}
-
-/// The result of [`count_unstored`].
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Unstored {
-    /// The number of selected events that the relay has neither stored nor acknowledged.
-    pub events: u64,
-    /// Whether the relay has a gap. If so, rows that were written after the gap began count as unacknowledged, even if
-    /// the relay has sent them.
-    pub has_gap: bool,
-}
-
-/// Counts the matching outbox rows that have a due time, and that the relay has neither stored nor acknowledged. The commands
-/// cannot cancel or send these events. A row that is already due is counted only if `includes_due` is true.
-///
-/// The outbox is searched only if the relay is stopped, is behind or has a gap.
-pub async fn count_unstored(
-    admin: &Admin,
-    target: &RelayTarget,
-    columns: &Columns,
-    filter: &Filter,
-    includes_due: bool,
-) -> Result<Unstored, Error> {
-    // --reason, --older-than and --position match columns of the quarantine table, so they cannot select an unstored event.
-    if !filter.reasons.is_empty() || filter.older_than.is_some() || !filter.positions.is_empty() {
-        return Ok(Unstored::default());
-    }
-    let filter = EventFilter {
-        ids: filter.ids.clone(),
-        aggregates: filter.aggregates.clone(),
-        ..EventFilter::default()
-    };
-    let search = || count_in_outbox(admin, target, columns, &filter, includes_due);
-    let has_gap = !preflight::inspect(admin, target).await?.gaps().is_empty();
-    if has_gap || !has_active_relay(admin, target).await? {
-        return Ok(Unstored { events: search().await?, has_gap });
-    }
-    let mut events = 0;
-    for limit in [FIRST_WAIT, SECOND_WAIT] {
-        let behind = wait_for_backlogs(admin, vec![target.slot().to_owned()], limit).await?;
-        events = if behind.is_empty() { 0 } else { search().await? };
-        if events == 0 {
-            break;
-        }
-    }
-    Ok(Unstored { events, has_gap })
-}
-
-async fn count_in_outbox(
-    admin: &Admin,
-    target: &RelayTarget,
-    columns: &Columns,
-    filter: &EventFilter,
-    includes_due: bool,
-) -> Result<u64, Error> {
-    let what = "look for unread scheduled events";
-    let limits = prune::own_limits(admin, target, false).await?;
-    let (outboxes, mut count) = (source::outboxes(admin, target, columns).await?, 0);
-    for outbox in &outboxes {
-        let Some(due) = outbox.due_time() else { continue };
-        let is_passed = match &limits {
-            Ok(limits) => limits.passed_rows(admin, outbox).await?.condition,
-            // Without a usable slot, no row is known to be acknowledged.
-            Err(_) => "false".to_owned(),
-        };
-        let earliest = if includes_due { outbox.written_time() } else { "now()".to_owned() };
-        let statement = format!(
-            "select count(*) from {} o
-             where {} and {due} > coalesce({earliest}, '-infinity') and not {is_passed}
-               and ({} < coalesce({}, {})) is not true
-               and not exists (select from postrider.quarantine q where q.slot = $1 and {})",
-            outbox.from(),
-            filter.condition(outbox, columns),
-            cancelled_us(outbox),
-            unix_us(&due),
-            i64::MAX,
-            is_stored_copy(outbox)
-        );
-        source::create_helper_functions(admin, what, &statement).await?;
-        let slot = target.slot();
-        let rows = admin
-            .query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[(&slot, Type::TEXT)])
-            .await;
-        count += rows.map_err(|error| with_select_grants(admin, error, &outboxes))?[0].get::<_, i64>(0);
-    }
-    Ok(count.cast_unsigned())
-}
-
-/// An SQL condition that the quarantine row `q` holds the event of the outbox row `o`. If an id was used again, an older
-/// quarantine row belongs to the earlier event.
-fn is_stored_copy(outbox: &Outbox) -> String {
-    let Some(id) = outbox.part(Role::Id) else { return "false".to_owned() };
-    let inserted_us = outbox.inserted_us().unwrap_or_else(|| "null".to_owned());
-    format!(
-        "q.outbox_id = format('%s', {id}) and not {IS_REPLAY} and ({inserted_us} <= {}) is not false",
-        unix_us("q.committed_at")
-    )
 }
 
 /// The result of [`Cancellation::run`].

@@ -28,12 +28,14 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         let filter = args.filter(action.as_str())?;
         let intent = if remap { Intent::UseTables } else { Intent::ChangeRelay };
         let admin = connect_for(config, &filter, intent).await?;
-        SubmittedRequest::check_possible(&admin, &build::target(config)?).await?;
+        let target = build::target(config)?;
+        SubmittedRequest::check_possible(&admin, &target).await?;
         if remap {
             preflight::require_current_schema(&admin).await?;
             remap::remap(&admin, config, &operator::retried_positions(&admin, slot, &filter).await?).await?;
         }
-        request::report(&admin, action, &operator::submit(&admin, slot, action, &filter).await?, args).await
+        let submitted = operator::submit(&admin, slot, action, &filter).await?;
+        request::report(&admin, &target, action, &filter, &submitted, args).await
     };
     match command {
         cli::Quarantine::List(args) => {
@@ -48,7 +50,7 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
         cli::Quarantine::Discard { args, yes: false } => {
             let filter = args.filter("discard")?;
             let admin = connect_for(config, &filter, Intent::ChangeRelay).await?;
-            request::preview_discard(&admin, slot, &filter, args.output.json).await
+            request::preview_discard(&admin, &build::target(config)?, &filter, args.output.json).await
         }
     }
 }

@@ -7,6 +7,7 @@ mod adopt;
 use std::process::ExitCode;
 
 use anyhow::bail;
+use postrider_postgres::internal::operator::Unread;
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, UnsentEvents, preflight, setup};
 use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Reason, Slot, SlotOptions, Source};
@@ -14,6 +15,7 @@ use postrider_relay::Lsn;
 use serde::Serialize;
 
 use super::setup_progress::{print_progress, print_waiting};
+use super::unread::UnreadJson;
 use super::{EXIT_USAGE, check_configuration, connect, connect_to_relay, unconfirmed};
 use crate::cli;
 use crate::config::{Config, ConfigError, build};
@@ -183,6 +185,9 @@ struct DropJson<'a> {
     lost_bytes: Option<i64>,
     /// The events that stay in `postrider.quarantine`. Null if the role may not read that table.
     stored: Option<UnsentEvents>,
+    /// Only in a preview.
+    #[serde(flatten)]
+    unread: UnreadJson,
 }
 
 async fn drop_slot(
@@ -194,6 +199,7 @@ async fn drop_slot(
 ) -> anyhow::Result<ExitCode> {
     let slot = change(admin, &mut NamedSlot::new(admin, name, config), Policy::Drop, yes).await?;
     let name = &slot.name;
+    let unread = if yes { UnreadJson::default() } else { preview_unread(config, admin, &slot).await? };
     let lost = slot.lag_bytes.map_or_else(|| "an unknown amount".to_owned(), table::bytes);
     if !yes {
         let position = slot.confirmed_flush_lsn.map_or_else(String::new, |lsn| format!(" after {lsn}"));
@@ -213,9 +219,25 @@ async fn drop_slot(
         ));
     }
     if json {
-        print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes, stored })?;
+        print_json(&DropJson { slot: name, dropped: yes, lost_bytes: slot.lag_bytes, stored, unread })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
+}
+
+/// Adds the number of the slot's events to a preview. Only the configured relay's tables are known. A confirmed command does not
+/// search them, because it may be needed to free a full disk.
+async fn preview_unread(config: &Config, admin: &Admin, slot: &Slot) -> anyhow::Result<UnreadJson> {
+    if !slot.recorded || slot.name != config.postgres.slot {
+        return Ok(UnreadJson::default());
+    }
+    let unread = UnreadJson::with_notices(Box::pin(Unread::all(admin, &build::target(config)?)).await);
+    if unread.events > 0 {
+        notice(&format!(
+            "the outbox has {} that the relay has neither stored nor acknowledged",
+            count(unread.events, "event")
+        ));
+    }
+    Ok(unread)
 }
 
 /// Counts the relay's stored events, unless the role may not read them.
@@ -248,6 +270,9 @@ struct AdvanceJson<'a> {
     from_lsn: Option<String>,
     /// The new or requested position. Null for `--to end` without `--yes`.
     to_lsn: Option<String>,
+    /// Only in a preview.
+    #[serde(flatten)]
+    unread: UnreadJson,
 }
 
 async fn advance(
@@ -262,6 +287,7 @@ async fn advance(
     named.position = to;
     let slot = change(admin, &mut named, Policy::Advance, yes).await?;
     let name = &slot.name;
+    let unread = if yes { UnreadJson::default() } else { preview_unread(config, admin, &slot).await? };
     let from = or_dash(slot.confirmed_flush_lsn);
     let new_lsn = match named.position {
         AdvanceTo::Lsn(lsn) => Some(lsn),
@@ -283,7 +309,7 @@ async fn advance(
     if json {
         let from_lsn = slot.confirmed_flush_lsn.map(|lsn| lsn.to_string());
         let to_lsn = new_lsn.map(|lsn| lsn.to_string());
-        print_json(&AdvanceJson { slot: name, advanced: yes, from_lsn, to_lsn })?;
+        print_json(&AdvanceJson { slot: name, advanced: yes, from_lsn, to_lsn, unread })?;
     }
     Ok(ExitCode::from(if yes { 0 } else { EXIT_USAGE }))
 }

@@ -8,13 +8,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use postrider_postgres::internal::{RowState, operator};
-use postrider_postgres::{Admin, EventResult, Filter, ParkedEvent, SubmittedRequest};
+use postrider_postgres::internal::RowState;
+use postrider_postgres::internal::operator::{self, Unread};
+use postrider_postgres::{Admin, EventResult, Filter, ParkedEvent, RelayTarget, SubmittedRequest};
 use postrider_relay::OperatorAction;
 use serde::Serialize;
 
 use super::aggregate;
 use crate::cli::RequestArgs;
+use crate::commands::unread::UnreadJson;
 use crate::commands::{EXIT_USAGE, exit_code};
 use crate::output::table::{self, count, escape, escape_or_dash, print_table};
 use crate::output::{notice, print, print_json};
@@ -37,6 +39,9 @@ struct ResultJson {
     events: u64,
     /// The number of other events of the same aggregates that are also affected.
     followers: u64,
+    /// The later events of those aggregates that a discard drops before the relay has stored them.
+    #[serde(flatten)]
+    unread: UnreadJson,
     /// The number of affected aggregates.
     aggregates: u64,
     /// The number of events per result. Null with `--no-wait`.
@@ -125,12 +130,19 @@ fn describe_counts(counts: &Counts) -> String {
 /// Reports what `discard --yes` would discard.
 pub(super) async fn preview_discard(
     admin: &Admin,
-    slot: &str,
+    target: &RelayTarget,
     filter: &Filter,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let totals = operator::parked_totals(admin, slot, filter).await?;
+    let mut totals = operator::parked_totals(admin, target.slot(), filter).await?;
+    let mut unread = UnreadJson::default();
+    if totals.events > 0 {
+        unread = UnreadJson::with_notices(Box::pin(Unread::followers(admin, target, filter)).await);
+        // The search has given the relay time to store further events.
+        totals = operator::parked_totals(admin, target.slot(), filter).await?;
+    }
     let output = ResultJson {
+        unread,
         verb: OperatorAction::Discard.as_str(),
         events: totals.events,
         aggregates: totals.aggregates,
@@ -140,10 +152,14 @@ pub(super) async fn preview_discard(
         return report_no_match(OperatorAction::Discard, &output, json);
     }
     let bytes = table::bytes(totals.bytes);
+    let parts = match unread.events {
+        0 => bytes,
+        events => format!("{} stored, with {bytes}, and {events} that the relay has not read", totals.events),
+    };
     notice(&format!(
-        "discarding loses {} of {} ({bytes}) permanently: no consumer will receive them; add \
+        "discarding loses {} of {} ({parts}) permanently: no consumer will receive them; add \
          --yes to confirm",
-        count(totals.events, "event"),
+        count(totals.events + unread.events, "event"),
         count(totals.aggregates, "aggregate"),
     ));
     if json {
@@ -155,7 +171,9 @@ pub(super) async fn preview_discard(
 /// Waits for the outcome of a submitted request, and prints the result.
 pub(super) async fn report(
     admin: &Admin,
+    target: &RelayTarget,
     verb: OperatorAction,
+    filter: &Filter,
     request: &SubmittedRequest,
     args: &RequestArgs,
 ) -> anyhow::Result<ExitCode> {
@@ -172,8 +190,12 @@ pub(super) async fn report(
     if !output.asked {
         return report_no_match(verb, &output, json);
     }
+    if verb == OperatorAction::Discard {
+        output.unread =
+            UnreadJson::with_notices(Box::pin(Unread::discarded_by(admin, target, filter, request)).await);
+    }
     if !json {
-        print(&format!("{}\n", describe_request(verb, request)))?;
+        print(&format!("{}\n", describe_request(verb, request, output.unread.events)))?;
     }
     let Some(wait) = args.waiting.limit() else {
         return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
@@ -203,6 +225,10 @@ pub(super) async fn report(
     } else {
         print_table(&HEADER, outcomes.iter().map(|outcome| cells(outcome, became(outcome))))?;
         print(&format!("{}\n", describe_counts(&counts)))?;
+        let remaining = (request.events + output.unread.events).saturating_sub(counts.values().sum());
+        if output.unread.events > 0 && remaining > 0 {
+            print(&format!("{remaining} more will be discarded when the relay catches up\n"))?;
+        }
     }
     let mut failures = failures(verb, &counts, wait);
     if is_applied && !passed {
@@ -252,7 +278,7 @@ fn report_no_match(verb: OperatorAction, output: &ResultJson, json: bool) -> any
     Ok(ExitCode::SUCCESS)
 }
 
-fn describe_request(verb: OperatorAction, request: &SubmittedRequest) -> String {
+fn describe_request(verb: OperatorAction, request: &SubmittedRequest, unread: u64) -> String {
     let followers = match request.followers {
         0 => String::new(),
         1 => ", and 1 event that waits behind them".to_owned(),
@@ -262,8 +288,10 @@ fn describe_request(verb: OperatorAction, request: &SubmittedRequest) -> String 
         0 => String::new(),
         some => format!(", with {}", count(some, "aggregate")),
     };
-    let events = count(request.events, "event");
-    format!("{}: {} {events}{followers}{aggregates}", request_ids(request), verb.as_str())
+    let events = count(request.events + unread, "event");
+    let unread =
+        if unread == 0 { String::new() } else { format!(" ({unread} of them not read by the relay yet)") };
+    format!("{}: {} {events}{unread}{followers}{aggregates}", request_ids(request), verb.as_str())
 }
 
 fn request_ids(request: &SubmittedRequest) -> String {

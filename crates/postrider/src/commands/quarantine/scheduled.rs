@@ -166,8 +166,7 @@ async fn cancel(
     // The stored events are cancelled at once, because they may fall due. The second attempt finds those that the relay
     // has stored while the command waited for it.
     let first = if yes { cancel_stored(admin, &target, filter, false).await? } else { Attempt::default() };
-    let columns = config.outbox.columns();
-    let missed = describe_unstored(operator::count_unstored(admin, &target, &columns, filter, true).await);
+    let missed = describe_unstored(operator::Unread::timers(admin, &target, filter, true).await);
     let second = cancel_stored(admin, &target, filter, !yes).await?;
     let (events, cancelled) = (first.events + second.events, first.cancelled + second.cancelled);
     let uncertain = first.uncertain + second.uncertain;
@@ -208,12 +207,11 @@ async fn send(
     let target = build::target(config)?;
     SubmittedRequest::check_possible(admin, &target).await?;
     // An unread event that is already due needs no request, because the relay will send it without delay.
-    let columns = config.outbox.columns();
-    let missed = describe_unstored(operator::count_unstored(admin, &target, &columns, filter, false).await);
+    let missed = describe_unstored(operator::Unread::timers(admin, &target, filter, false).await);
     let submitted = operator::send_scheduled(admin, target.slot(), filter).await?;
     let mut code = ExitCode::SUCCESS;
     if !submitted.commands.is_empty() || args.output.json {
-        code = request::report(admin, OperatorAction::Retry, &submitted, args).await?;
+        code = request::report(admin, &target, OperatorAction::Retry, filter, &submitted, args).await?;
     } else if missed.is_none() {
         print("nothing to send: no such event is scheduled\n")?;
     }
@@ -222,7 +220,7 @@ async fn send(
 
 /// Returns a message if the command may miss selected events because the relay has not stored them. A failed search does not
 /// stop the command, because its decision about the stored events must hold anyway.
-fn describe_unstored(search: Result<operator::Unstored, Error>) -> Option<String> {
+fn describe_unstored(search: Result<operator::Unread, Error>) -> Option<String> {
     let unstored = match search {
         Ok(unstored) if unstored.events == 0 => return None,
         Ok(unstored) => unstored,
