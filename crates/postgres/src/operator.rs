@@ -5,7 +5,7 @@
 
 mod compat;
 pub mod deferred;
-pub(crate) mod erase;
+pub mod erase;
 pub(crate) mod events;
 pub(crate) mod filter;
 pub(crate) mod find;
@@ -27,9 +27,6 @@ use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 
 pub use compat::wait_for_backlogs;
-pub use erase::{
-    Erasure, Scope, erase_rows, erase_stored, erase_unstored, erasure_outcome, relays_with_copies,
-};
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::{find_events, has_stored_events};
 pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};

@@ -1,9 +1,10 @@
 //! Removes the data of some events from the outbox, its archive and the quarantine, and makes the relays drop those that
 //! they have not stored, for `postrider erase`.
 
+mod rows;
 mod scope;
+mod timers;
 
-use postrider_relay::Columns;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -12,19 +13,19 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::operator::compat;
-use crate::operator::events::{EventFilter, searchable_outboxes};
+use crate::operator::events::EventFilter;
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::operator::requests::Withdrawal;
 use crate::operator::spellings::{aggregate_hashes, id_spellings};
 use crate::operator::stored_events::IS_ERASED;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::preflight::untrusted_code::Access;
 use crate::sql::quote::{quoted, text_array};
 use crate::sql::state::FINAL;
-use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
+pub use rows::{EventName, SelectedRows};
 pub use scope::Scope;
+pub use timers::SelectedTimers;
 
 const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
@@ -33,77 +34,59 @@ const LOCK_ATTEMPTS: u32 = 20;
 const IS_UNSETTLED: &str = "exists (select from postrider.relay r where r.slot = q.slot
     and (q.command_id > (r.decisions_seen ->> 'id')::bigint or r.decisions_seen -> 'unsettled' @> to_jsonb(q.command_id)))";
 
-/// Deletes the matching rows of the outbox tables and the archive, or only counts them. Returns each table's name
-/// and count.
-pub async fn erase_rows(
-    admin: &Admin,
-    target: &RelayTarget,
-    columns: &Columns,
-    filter: &EventFilter,
-    dry_run: bool,
-) -> Result<Vec<(String, u64)>, Error> {
-    let mut tables = searchable_outboxes(admin, target, columns, filter).await?;
-    if let Some(archive) = target.archive() {
-        tables.extend(source::outbox(admin, archive, columns).await?);
-    }
-    tables.iter().try_for_each(|table| filter.check(table))?;
-    tables.iter().try_for_each(|table| filter.check_ids(table))?;
-    let mut counts = Vec::new();
-    for table in &tables {
-        let rows = format!("from {} o where {}", table.from(), filter.condition(table, columns));
-        let statement = if dry_run {
-            format!("select count(*) {rows}")
-        } else {
-            preflight::require_trusted_code(admin, &table.name, Access::Delete).await?;
-            format!("with deleted as (delete {rows} returning 1) select count(*) from deleted")
-        };
-        let count = commit_separately(admin, &statement, &[]).await.map_err(|error| {
-            let (name, role) = (&table.name, quoted(&admin.0.server.user));
-            error.if_denied_on(&[&name.schema, &name.table], |problem| {
-                problem.why = format!("role {role} may not delete from {name}");
-                problem.cure = vec![
-                    format!("grant usage on schema {} to {role}", quoted(&name.schema)),
-                    format!("grant select, delete on {name} to {role}"),
-                ];
-            })
-        })?;
-        counts.push((table.name.to_string(), count[0].get::<_, i64>(0).cast_unsigned()));
-    }
-    Ok(counts)
+/// The selected rows of the quarantine table.
+#[derive(Clone, Copy, Debug)]
+pub struct StoredRows {
+    /// Their number.
+    pub rows: u64,
+    /// How many of them were undelivered.
+    pub undelivered: u64,
 }
 
-/// Erases the matching quarantine rows of the relays in `scope`, or only counts them. Returns their number, how many of
-/// them were undelivered, and the decision.
+/// Counts the rows that [`erase_stored`] would erase.
+pub async fn count_stored(admin: &Admin, scope: &Scope, filter: &EventFilter) -> Result<StoredRows, Error> {
+    Ok(select_stored(admin, scope, filter, "null").await?.0)
+}
+
+/// Erases the matching quarantine rows, except those of other outboxes' relays. Also returns the decision.
 pub async fn erase_stored(
     admin: &Admin,
     scope: &Scope,
     filter: &EventFilter,
-    dry_run: bool,
-) -> Result<(u64, u64, Withdrawal), Error> {
-    let others = text_array(&scope.others);
+) -> Result<(StoredRows, Withdrawal), Error> {
+    let erase = "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))";
+    select_stored(admin, scope, filter, erase).await
+}
+
+/// Counts the matching rows `q`, and evaluates the aggregate expression `action` for them.
+async fn select_stored(
+    admin: &Admin,
+    scope: &Scope,
+    filter: &EventFilter,
+    action: &str,
+) -> Result<(StoredRows, Withdrawal), Error> {
     // A repeated command waits again for the rows that the relay may still be sending.
     let is_unsettled = SchemaLevel::read(admin).await?.or_null(SchemaLevel::DECISIONS, IS_UNSETTLED);
-    let erase = "postrider.erase(array_agg(q.slot), array_agg(q.commit_lsn), array_agg(q.index))";
     let statement = format!(
         "select count(*) filter (where not {IS_ERASED}) as rows, count(*) filter (where q.state not in {FINAL}) as undelivered,
-           now() as at, {}
-         from postrider.quarantine q
-         where (not {IS_ERASED} or {is_unsettled}) and {}
-           and q.slot <> all ({others})",
-        if dry_run { "null" } else { erase },
-        filter.stored_condition()
+           now() as at, {action}
+         from postrider.quarantine q where (not {IS_ERASED} or {is_unsettled}) and {} and q.slot <> all ({})",
+        filter.stored_condition(),
+        text_array(&scope.others)
     );
-    let result = commit_separately(admin, &statement, &[]).await.map_err(|error| {
-        error.if_denied(|problem| {
-            let role = quoted(&admin.0.server.user);
-            problem.why = format!("role {role} may not erase quarantined events");
-            problem.cure =
-                vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
-        })
-    })?;
-    let [count, undelivered] =
-        ["rows", "undelivered"].map(|column| result[0].get::<_, i64>(column).cast_unsigned());
-    Ok((count, undelivered, Withdrawal { at: result[0].get("at") }))
+    let result = commit_separately(admin, || query(admin, &statement, &[])).await;
+    let row = &result.map_err(|error| with_operator_grants(admin, error))?[0];
+    let [rows, undelivered] = ["rows", "undelivered"].map(|column| row.get::<_, i64>(column).cast_unsigned());
+    Ok((StoredRows { rows, undelivered }, Withdrawal { at: row.get("at") }))
+}
+
+fn with_operator_grants(admin: &Admin, error: Error) -> Error {
+    error.if_denied(|problem| {
+        let role = quoted(&admin.0.server.user);
+        problem.why = format!("role {role} may not erase quarantined events or timers");
+        problem.cure =
+            vec!["postrider init --roles".to_owned(), format!("grant postrider_operator to {role}")];
+    })
 }
 
 /// The decision that makes the relays drop the matching events that they have not stored.
@@ -131,7 +114,8 @@ pub async fn erase_unstored(admin: &Admin, scope: &Scope, filter: &EventFilter) 
         (&aggregate_hashes(&filter.aggregates), Type::BYTEA_ARRAY),
         (&all, Type::TEXT_ARRAY),
     ];
-    let rows = commit_separately(admin, include_str!("erase/unstored.sql"), &parameters).await?;
+    let rows =
+        commit_separately(admin, || query(admin, include_str!("erase/unstored.sql"), &parameters)).await?;
     let outdated = rows.iter().filter(|row| !row.get::<_, bool>("is_followed")).map(|row| row.get("slot"));
     Ok(Erasure {
         withdrawal: rows.first().map(|row| Withdrawal { at: row.get("at") }),
@@ -172,19 +156,22 @@ async fn relays(admin: &Admin, statement: &str, parameters: &[Parameter<'_>]) ->
     Ok(rows.iter().map(|row| row.get("slot")).collect())
 }
 
-/// Runs a statement, and repeats it after a lock timeout. The commit is sent only after the answer, so that the statement
-/// has no effect if the command ends meanwhile.
-async fn commit_separately(
-    admin: &Admin,
-    statement: &str,
-    parameters: &[Parameter<'_>],
-) -> Result<Vec<Row>, Error> {
+async fn query(admin: &Admin, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+    source::create_helper_functions(admin, WHAT, statement).await?;
+    admin.query_within(WHAT, Operation::Relay, SCAN_TIMEOUT, statement, parameters).await
+}
+
+/// Runs `statements` in a transaction, and repeats it after a lock timeout. The commit is sent only after the last answer, so
+/// that the statements have no effect if the command ends meanwhile.
+async fn commit_separately<F>(admin: &Admin, statements: impl Fn() -> F) -> Result<Vec<Row>, Error>
+where
+    F: Future<Output = Result<Vec<Row>, Error>>,
+{
     let mut attempts_left = LOCK_ATTEMPTS;
     loop {
         attempts_left -= 1;
         admin.begin(WHAT).await?;
-        source::create_helper_functions(admin, WHAT, statement).await?;
-        let result = admin.query_within(WHAT, Operation::Relay, SCAN_TIMEOUT, statement, parameters).await;
+        let result = statements().await;
         let ended = admin.end(WHAT, if result.is_ok() { "commit" } else { "rollback" }).await;
         match result {
             Err(error) if attempts_left > 0 && error.is_conflict() => {}

@@ -95,6 +95,10 @@ impl Transaction<'_> {
     pub(super) async fn store(&self, all: &[RowToStore]) -> Result<TaskOutput, Error> {
         let unseen = self.erasures_after(self.seen_decision).await?;
         let erased: Vec<_> = all.iter().filter(|row| row.is_omitted(&unseen)).collect();
+        // The state machine logs the events that it knows to be erased.
+        for row in erased.iter().filter(|row| !row.is_erased) {
+            tracing::warn!(position = %row.position, "event dropped because an operator has erased it");
+        }
         let mut rows = Cow::Borrowed(all);
         if !erased.is_empty() {
             rows.to_mut().retain(|row| !row.is_omitted(&unseen));

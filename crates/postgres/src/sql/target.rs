@@ -172,6 +172,17 @@ impl RelayTarget {
         RelayTarget { tables, ..self.clone() }
     }
 
+    /// The target of another relay that maps its tables in the same way.
+    pub(crate) fn for_relay(
+        &self,
+        slot: &str,
+        publication: Option<&str>,
+        tables: Vec<TableName>,
+    ) -> RelayTarget {
+        let publication = publication.unwrap_or(&self.publication).to_owned();
+        RelayTarget { slot: slot.to_owned(), publication, tables, ..self.clone() }
+    }
+
     /// Names the column that marks published rows. A backfill skips those rows.
     #[must_use]
     pub fn with_published_at(self, setting: Option<&str>) -> RelayTarget {

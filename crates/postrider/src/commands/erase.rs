@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::operator::erase::{self, EventName, Scope, SelectedRows, SelectedTimers};
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{EventFilter, operator, preflight};
-use postrider_postgres::{Admin, RelayTarget};
-use postrider_relay::Columns;
+use postrider_postgres::{Admin, Error, Reason, RelayTarget};
 use serde::Serialize;
 
+use super::unread::UnreadJson;
 use super::{connect_to_relay, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
-use crate::output::table::{count, escape};
+use crate::output::table::{count, escape, escape_or_dash};
 use crate::output::{notice, print, print_json};
 
 const QUARANTINE: &str = "postrider.quarantine";
+const TIMER: &str = "postrider.timer";
 
 /// The output of `--json`.
 #[derive(Default, Serialize)]
@@ -27,6 +29,15 @@ struct ResultJson {
     rows: BTreeMap<String, u64>,
     /// The stored events that were undelivered, and are now discarded.
     discarded: u64,
+    /// The events that a relay has neither stored nor acknowledged, and drops unless it has sent them.
+    #[serde(flatten)]
+    unread: UnreadJson,
+    /// The latest of those events.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unread_events: Vec<EventName>,
+    /// The relays that are not affected, because they read other tables.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_relays: Vec<String>,
     /// The events that were at the broker, and that it has confirmed.
     delivered: u64,
     /// The relays that may still send some of the events.
@@ -38,33 +49,60 @@ struct ResultJson {
     is_outdated: bool,
 }
 
+impl ResultJson {
+    /// Describes the rows that were counted or erased. A role without privileges on the timers can erase everything else.
+    fn of(selected: SelectedRows, stored: u64, timers: Result<u64, Error>) -> Result<Self, Error> {
+        let mut rows = selected.counts;
+        rows.insert(QUARANTINE.to_owned(), stored);
+        match timers {
+            Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
+                notice(&format!(
+                    "{TIMER} may keep a hash of the aggregate until its timers are due: {problem}"
+                ));
+            }
+            Ok(0) => {}
+            timers => _ = rows.insert(TIMER.to_owned(), timers?),
+        }
+        let unread = UnreadJson::with_notices(Ok(selected.unread));
+        Ok(Self { rows, unread, unread_events: selected.unread_names, ..Self::default() })
+    }
+}
+
 pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitCode> {
     selection::check_aggregates(config, &args.aggregate)?;
     let filter =
         EventFilter { ids: args.id.clone(), aggregates: args.aggregate.clone(), ..EventFilter::default() };
-    let (admin, target, columns) =
-        (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?, config.outbox.columns());
+    let (admin, target) = (connect_to_relay(config, Intent::UseTables).await?, build::target(config)?);
     preflight::require_current_schema(&admin).await?;
-    let scope = operator::Scope::read(&admin, &target).await?;
+    let scope = Scope::read(&admin, &target).await?;
     if !scope.others.is_empty() {
         notice(&format!(
             "these relays read other tables than outbox.table, and are not affected: {}",
             scope.others.join(", ")
         ));
     }
-    let result = if args.yes {
-        erase_events(&admin, &target, &scope, &columns, &filter, Duration::from_secs(args.wait)).await?
+    for warning in Box::pin(scope.check_unlisted_tables(&admin, &target, &filter)).await? {
+        notice(&warning);
+    }
+    let mut rows = Box::pin(SelectedRows::new(&admin, &target, &scope, &filter)).await?;
+    let mut result = if args.yes {
+        Box::pin(erase_events(&admin, &target, &scope, &filter, rows, Duration::from_secs(args.wait))).await?
     } else {
-        let mut rows =
-            BTreeMap::from_iter(operator::erase_rows(&admin, &target, &columns, &filter, true).await?);
-        let (stored, discarded, _) = operator::erase_stored(&admin, &scope, &filter, true).await?;
-        rows.insert(QUARANTINE.to_owned(), stored);
-        ResultJson { rows, discarded, ..ResultJson::default() }
+        rows.count(&admin).await?;
+        let stored = erase::count_stored(&admin, &scope, &filter).await?;
+        let timers = SelectedTimers::new(&admin, &target, &filter, &rows).await?.count(&admin).await;
+        ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, stored.rows, timers)? }
     };
+    result.other_relays = scope.others;
     if args.output.json {
         print_json(&result)?;
     } else {
         print_counts(&result)?;
+    }
+    if result.unread.events > 0 {
+        notice(
+            "if consumers need one of the unsent events, such as the announcement of a deletion, emit it again after the erasure",
+        );
     }
     for relay in result.copies.iter().filter(|relay| !result.behind.contains(relay)) {
         notice(&format!(
@@ -96,25 +134,24 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
 async fn erase_events(
     admin: &Admin,
     target: &RelayTarget,
-    scope: &operator::Scope,
-    columns: &Columns,
+    scope: &Scope,
     filter: &EventFilter,
+    mut rows: SelectedRows,
     wait: Duration,
 ) -> anyhow::Result<ResultJson> {
     // The outbox is first, so that no backfill or replay copies a row afterwards.
-    let mut rows = BTreeMap::from_iter(operator::erase_rows(admin, target, columns, filter, false).await?);
-    let erasure = operator::erase_unstored(admin, scope, filter).await?;
+    rows.delete(admin).await?;
+    let erasure = erase::erase_unstored(admin, scope, filter).await?;
     if erasure.withdrawal.is_some() {
         // The relays also drop an event that was written between those steps, and its row would look delivered.
-        for (table, more) in operator::erase_rows(admin, target, columns, filter, false).await? {
-            *rows.entry(table).or_default() += more;
-        }
+        rows.delete(admin).await?;
     }
     let behind = operator::wait_for_backlogs(admin, erasure.outdated, wait).await?;
-    let (stored, undelivered, withdrawal) = operator::erase_stored(admin, scope, filter, false).await?;
-    rows.insert(QUARANTINE.to_owned(), stored);
-    let mut result =
-        ResultJson { erased: true, rows, is_outdated: !behind.is_empty(), behind, ..ResultJson::default() };
+    // A timer that is set after the next step stays pending, and must keep its record.
+    let timers = SelectedTimers::new(admin, target, filter, &rows).await?;
+    let (stored, withdrawal) = erase::erase_stored(admin, scope, filter).await?;
+    let counts = ResultJson::of(rows, stored.rows, timers.erase(admin).await)?;
+    let mut result = ResultJson { erased: true, is_outdated: !behind.is_empty(), behind, ..counts };
 
     let deadline = Instant::now() + wait;
     for withdrawal in erasure.withdrawal.into_iter().chain([withdrawal]) {
@@ -124,11 +161,11 @@ async fn erase_events(
         }
     }
     [result.discarded, result.delivered] =
-        operator::erasure_outcome(admin, withdrawal).await?.unwrap_or([undelivered, 0]);
+        erase::erasure_outcome(admin, withdrawal).await?.unwrap_or([stored.undelivered, 0]);
     if let Some(unstored) = erasure.withdrawal {
         result.delivered +=
-            operator::erasure_outcome(admin, unstored).await?.map_or(0, |[_, delivered]| delivered);
-        result.copies = operator::relays_with_copies(admin, scope, unstored).await?;
+            erase::erasure_outcome(admin, unstored).await?.map_or(0, |[_, delivered]| delivered);
+        result.copies = erase::relays_with_copies(admin, scope, unstored).await?;
     }
     Ok(result)
 }
@@ -141,6 +178,23 @@ fn print_counts(result: &ResultJson) -> anyhow::Result<()> {
     }
     if result.discarded > 0 {
         print(&format!("{discarded} {}\n", count(result.discarded, "undelivered event")))?;
+    }
+    if result.unread.events > 0 {
+        let dropped = if result.erased { "dropped" } else { "would drop" };
+        print(&format!(
+            "{dropped} {} that a relay may not have sent:\n",
+            count(result.unread.events, "event")
+        ))?;
+        for EventName { id, event_type } in &result.unread_events {
+            print(&format!(
+                "  {} {}\n",
+                escape_or_dash(id.as_deref()),
+                escape_or_dash(event_type.as_deref())
+            ))?;
+        }
+        if let unnamed @ 1.. = result.unread.events - result.unread_events.len() as u64 {
+            print(&format!("  and {}\n", count(unnamed, "earlier event")))?;
+        }
     }
     if result.delivered > 0 {
         print(&format!(

@@ -6,6 +6,7 @@
 //! the logger quotes, or escaped here, so that it cannot forge a log line.
 
 use postrider_rabbitmq::OutageKind;
+use postrider_relay::internal::EventSummary;
 use postrider_relay::{HoldCause, Notice, Reason};
 use tracing::{info, warn};
 
@@ -73,6 +74,12 @@ pub(crate) fn log_notice(notice: &Notice) {
             );
         }
     }
+}
+
+/// The aggregate is left out, because its name is part of the erased data.
+pub(crate) fn log_erased(EventSummary { position, message_id, event_type, .. }: &EventSummary) {
+    let (message_id, event_type) = (message_id.as_deref(), event_type.as_deref());
+    warn!(%position, message_id, event_type, "event dropped because an operator has erased it");
 }
 
 /// `quarantines` is true once the events of the route go to quarantine instead of being retried.

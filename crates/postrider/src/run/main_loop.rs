@@ -192,6 +192,7 @@ impl<S: EventSource> MainLoop<S> {
                     self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
                 Output::Notice(notice) => log_messages::log_notice(&notice),
+                Output::Erased(event) => log_messages::log_erased(&event),
                 _ => unreachable!("Clippy checks that every output is listed"),
             }
         }

@@ -64,6 +64,7 @@ impl Relay {
                 Output::Delivered(delivered) => Effect::Delivered(delivered),
                 Output::Outcomes(outcomes) => Effect::Outcomes(outcomes),
                 Output::Notice(notice) => Effect::Notice(notice),
+                Output::Erased(_) => continue,
             });
         }
     }

@@ -55,6 +55,7 @@ pub struct Delivered {
 pub(crate) enum Record {
     Notice(Notice),
     Delivered(Delivered),
+    Erased(Box<EventSummary>),
 }
 
 #[derive(Debug, Default)]

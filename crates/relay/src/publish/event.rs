@@ -1,7 +1,7 @@
 //! An event that has been read but not yet delivered or quarantined.
 
 use crate::ack::PendingAck;
-use crate::context::Context;
+use crate::context::{Context, Record};
 use crate::mapping::{RouteResult, UnmappableRow};
 use crate::message::{AggregateHash, AggregateKey, Message, Reason, StoredMessage};
 use crate::outbox::{Erasures, EventIdentity};
@@ -230,6 +230,9 @@ impl OutstandingEvent {
 
     /// Lets the slot advance past the event and frees its buffer space. A row from the table affects neither.
     pub(crate) fn complete(self, cx: &mut Context) {
+        if self.is_erased {
+            cx.telemetry.records.push_back(Record::Erased(Box::new(self.summary(None))));
+        }
         if self.was_rejected {
             cx.telemetry.stuck.on_spilled(self.position);
         } else {

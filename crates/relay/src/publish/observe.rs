@@ -71,7 +71,7 @@ impl OutstandingEvent {
         })
     }
 
-    fn summary(&self, key: Option<&AggregateKey>) -> EventSummary {
+    pub(super) fn summary(&self, key: Option<&AggregateKey>) -> EventSummary {
         let (message_id, event_type, exchange, routing_key) = match &self.content {
             Ok(message) => (
                 Some(message.message_id().into()),

@@ -123,12 +123,14 @@ impl Handler<'_> {
     }
 
     /// Completes the event, or queues its next message.
-    fn finish_message(&mut self, id: AggregateId, event: OutstandingEvent) {
+    fn finish_message(&mut self, id: AggregateId, mut event: OutstandingEvent) {
         self.cx.buffer.last_progress = self.now;
         self.cx.telemetry.stuck.remove(event.position);
         self.scheduler.hold.events -= usize::from(event.held);
         if event.is_last_message() {
             self.rows.extend(event.retried_row());
+            // The event was published, so an erasure has come too late to drop it.
+            event.is_erased = false;
             event.complete(self.cx);
             self.scheduler.aggregates.finish_in_flight(id);
         } else {

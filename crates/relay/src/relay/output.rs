@@ -5,7 +5,7 @@ use std::sync::Arc;
 #[cfg(doc)]
 use super::Relay;
 use crate::ack::{Action, CheckId, Watermark};
-use crate::context::{Delivered, Notice, Outcome, Record};
+use crate::context::{Delivered, EventSummary, Notice, Outcome, Record};
 use crate::publish::{Window, WindowId};
 use crate::quarantine::task::{Task, TaskId};
 
@@ -36,6 +36,9 @@ pub enum Output {
     Outcomes(Vec<Outcome>),
     /// Log this notice.
     Notice(Notice),
+    /// Log that this event was dropped, because an operator has erased it.
+    #[doc(hidden)]
+    Erased(Box<EventSummary>),
 }
 
 impl From<Action> for Output {
@@ -52,6 +55,7 @@ impl From<Record> for Output {
     fn from(record: Record) -> Self {
         match record {
             Record::Notice(notice) => Self::Notice(notice),
+            Record::Erased(event) => Self::Erased(event),
             Record::Delivered(delivered) => Self::Delivered(delivered),
         }
     }

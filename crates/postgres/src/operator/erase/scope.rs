@@ -1,20 +1,25 @@
 //! Decides which relays an erasure applies to. In another outbox, the same aggregate or id names other events.
 
 use crate::connect::admin::Admin;
-use crate::error::Error;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::operator::events::EventFilter;
+use crate::operator::spellings::canonical_uuid;
+use crate::operator::unread::{Backlog, FIRST_WAIT};
 use crate::preflight::recorded_relays::{RecordedRelay, RecordedRelays};
+use crate::sql::quote::comma_list;
 use crate::sql::target::RelayTarget;
 
 /// The recorded relays, divided by whether they read the configured tables.
 #[derive(Debug)]
 pub struct Scope {
     /// The relays that read a configured table, or whose tables are unknown.
-    pub(super) relays: Vec<RecordedRelay>,
+    relays: Vec<RecordedRelay>,
     /// The names of the relays that read only other tables.
     pub others: Vec<String>,
 }
 
 impl Scope {
+    /// Compares the recorded relays with the target's tables.
     pub async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
         let is_affected = |relay: &RecordedRelay| {
             relay.slot == target.slot() || !relay.has_tables || !relay.listed.is_empty()
@@ -24,7 +29,59 @@ impl Scope {
         Ok(Self { relays, others: others.into_iter().map(|relay| relay.slot).collect() })
     }
 
+    /// Fails if a relay would also drop unsent events of a table that the configuration does not list. A relay recognizes an
+    /// erased event by its aggregate or id, and not by its table. Returns a warning for each relay whose other tables cannot
+    /// be searched.
+    pub async fn check_unlisted_tables(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        filter: &EventFilter,
+    ) -> Result<Vec<String>, Error> {
+        let is_ambiguous =
+            !filter.aggregates.is_empty() || filter.ids.iter().any(|id| canonical_uuid(id).is_none());
+        let mut warnings = Vec::new();
+        for relay in self.relays.iter().filter(|relay| is_ambiguous && !relay.unlisted.is_empty()) {
+            let other = target.for_relay(&relay.slot, relay.publication.as_deref(), relay.unlisted.clone());
+            let what = format!(
+                "the relay {} also reads {}, and an erasure drops its matching events from any table",
+                relay.slot,
+                comma_list(&relay.unlisted)
+            );
+            match backlog(admin, other).await.count_unsent(admin, filter).await {
+                Ok(0) => {}
+                Ok(events) => {
+                    let why = format!(
+                        "nothing was erased, because unsent events outside outbox.table match ({events}); list all tables in \
+                         that setting to erase those too, select the events with --id, or wait until they are sent"
+                    );
+                    return Err(FatalProblem::new(Reason::NoTable, what, why).into());
+                }
+                Err(error) => warnings
+                    .push(format!("{what}; outbox.table omits them, and they were not counted: {error}")),
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Reads how far each affected relay has come in the configured tables.
+    pub(super) async fn backlogs(&self, admin: &Admin, target: &RelayTarget) -> Vec<Backlog> {
+        let mut backlogs = Vec::new();
+        for RecordedRelay { slot, publication, listed, .. } in &self.relays {
+            let tables = if slot == target.slot() || listed.is_empty() { target.tables() } else { listed };
+            backlogs
+                .push(backlog(admin, target.for_relay(slot, publication.as_deref(), tables.to_vec())).await);
+        }
+        backlogs
+    }
+
     pub(super) fn slots(&self) -> Vec<String> {
         self.relays.iter().map(|relay| relay.slot.clone()).collect()
     }
+}
+
+/// A broken relay must not prevent an erasure. All of its unstored events then count as unread.
+async fn backlog(admin: &Admin, target: RelayTarget) -> Backlog {
+    let read = Box::pin(Backlog::read(admin, &target, FIRST_WAIT)).await;
+    read.unwrap_or_else(|_| Backlog::unknown(target))
 }

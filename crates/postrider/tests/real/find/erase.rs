@@ -24,7 +24,20 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
     env.wait_message(&delivered).await?;
     env.wait_rows("four rows", |rows| rows.len() == 4).await?;
     expect(&operator, &format!("quarantine discard --id {discarded} --yes"), 0).await?;
-    env.execute("create table archive as table postrider.outbox; grant select, delete on archive to postrider_operator").await?;
+    env.execute("create table archive as table postrider.outbox").await?;
+    // A missing privilege leaves every row in place, as the counts below show.
+    for (privileges, object) in [
+        ("grant select on archive to postrider_operator", "public.archive"),
+        (
+            "grant delete on archive to postrider_operator; revoke execute on function postrider.erase from postrider_operator",
+            "function erase",
+        ),
+    ] {
+        env.execute(privileges).await?;
+        let (_, error) = expect(&operator, "erase --aggregate order/ada --yes", 1).await?;
+        assert!(error.contains(object), "{error}");
+    }
+    env.execute("grant execute on function postrider.erase to postrider_operator").await?;
 
     let (printed, _) = expect(&operator, "erase --aggregate order/ada", 2).await?;
     assert!(printed.contains("postrider.quarantine: would erase 3 rows"), "{printed}");
@@ -32,10 +45,8 @@ async fn erasing_leaves_no_trace_of_an_aggregate_and_keeps_the_others() -> Resul
         &expect(&operator, "erase --aggregate order/ada --yes --wait 3m --json", 0).await?.0,
     )?;
     let rows = json!({"postrider.outbox": 4, "public.archive": 4, "postrider.quarantine": 3});
-    assert_eq!(
-        result,
-        json!({"erased": true, "rows": rows, "discarded": 2, "delivered": 0, "behind": [], "copies": []})
-    );
+    let values = ["erased", "rows", "discarded", "delivered", "behind", "copies"].map(|key| &result[key]);
+    assert_eq!(json!(values), json!([true, rows, 2, 0, [], []]));
     let traces = format!(
         "select string_agg(distinct case when t like '%bob%' then 'bob' else t end, ' ') from (
            select o::text from postrider.outbox o union all select a::text from archive a
