@@ -108,12 +108,13 @@ impl EventStatus {
         }
     }
 
-    fn describe(self) -> &'static str {
+    fn describe(self, sender: Sender) -> &'static str {
         match self {
             EventStatus::Delivered => "delivered",
             EventStatus::Discarded => "discarded",
             EventStatus::Parked => "quarantined",
             EventStatus::ParkedAgain => "quarantined again",
+            EventStatus::Released if sender == Sender::Absent => "waiting for a relay",
             EventStatus::Released => "being sent",
             EventStatus::NotRead => "not read yet",
             EventStatus::Left => "left in quarantine",
@@ -121,10 +122,29 @@ impl EventStatus {
     }
 }
 
+/// Whether a relay is there to send released events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sender {
+    Present,
+    Absent,
+}
+
+impl Sender {
+    /// The rows of a request that was not applied at its commit are released only by a relay.
+    async fn of(admin: &Admin, target: &RelayTarget, request: &SubmittedRequest) -> Self {
+        let is_absent =
+            request.is_applied() && matches!(operator::has_active_relay(admin, target).await, Ok(false));
+        if is_absent { Self::Absent } else { Self::Present }
+    }
+}
+
 /// Formats the non-zero counts.
-fn describe_counts(counts: &Counts) -> String {
+fn describe_counts(counts: &Counts, sender: Sender) -> String {
     let parts = counts.iter().filter(|(_, events)| **events > 0);
-    parts.map(|(status, events)| format!("{events} {}", status.describe())).collect::<Vec<_>>().join(", ")
+    parts
+        .map(|(status, events)| format!("{events} {}", status.describe(sender)))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Reports what `discard --yes` would discard.
@@ -197,6 +217,9 @@ pub(super) async fn report(
     if !json {
         print(&format!("{}\n", describe_request(verb, request, output.unread.events)))?;
     }
+    if verb == OperatorAction::Retry && Sender::of(admin, target, request).await == Sender::Absent {
+        notice("no relay is running; the request is stored, and holds even if you interrupt this command");
+    }
     let Some(wait) = args.waiting.limit() else {
         return if json { print_json(&output) } else { Ok(ExitCode::SUCCESS) };
     };
@@ -216,6 +239,7 @@ pub(super) async fn report(
     };
     let (passed, counts, outcomes) =
         result.await.with_context(|| format!("wait for the result of {}", request_ids(request)))?;
+    let sender = Sender::of(admin, target, request).await;
     let became = |outcome: &EventResult| status(&outcome.event.state, outcome.ours, passed);
     if json {
         output.outcomes =
@@ -223,14 +247,14 @@ pub(super) async fn report(
         output.became = Some(counts.clone());
         print_json(&output)?;
     } else {
-        print_table(&HEADER, outcomes.iter().map(|outcome| cells(outcome, became(outcome))))?;
-        print(&format!("{}\n", describe_counts(&counts)))?;
+        print_table(&HEADER, outcomes.iter().map(|outcome| cells(outcome, became(outcome), sender)))?;
+        print(&format!("{}\n", describe_counts(&counts, sender)))?;
         let remaining = (request.events + output.unread.events).saturating_sub(counts.values().sum());
         if output.unread.events > 0 && remaining > 0 {
             print(&format!("{remaining} more will be discarded when the relay catches up\n"))?;
         }
     }
-    let mut failures = failures(verb, &counts, wait);
+    let mut failures = failures(verb, &counts, wait, sender);
     if is_applied && !passed {
         failures.push(format!(
             "after {} s an event may still be at the broker, and becomes delivered if RabbitMQ confirms it; see postrider \
@@ -304,7 +328,7 @@ fn request_ids(request: &SubmittedRequest) -> String {
 
 const HEADER: [&str; 5] = ["position", "aggregate", "id", "became", "detail"];
 
-fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
+fn cells(outcome: &EventResult, became: EventStatus, sender: Sender) -> Vec<String> {
     let event = &outcome.event;
     let detail = match became {
         EventStatus::ParkedAgain => format!("{}: {}", event.reason, escape(&event.detail)),
@@ -314,7 +338,7 @@ fn cells(outcome: &EventResult, became: EventStatus) -> Vec<String> {
         event.position.to_string(),
         aggregate(event),
         escape_or_dash(event.message_id.as_deref()),
-        became.describe().to_owned(),
+        became.describe(sender).to_owned(),
         detail,
     ]
 }
@@ -334,7 +358,7 @@ impl EventJson {
 }
 
 /// Describes each way in which the result differs from the request. Empty on success.
-fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String> {
+fn failures(verb: OperatorAction, counts: &Counts, wait: Duration, sender: Sender) -> Vec<String> {
     let wait_s = wait.as_secs();
     let describe = |(status, events): (&EventStatus, &u64)| {
         let events = count(*events, "event");
@@ -343,6 +367,9 @@ fn failures(verb: OperatorAction, counts: &Counts, wait: Duration) -> Vec<String
                 "the relay has not read the request within {wait_s} s: it is stored and will be executed when \
                  a relay runs; see postrider status"
             ),
+            EventStatus::Released if sender == Sender::Absent => {
+                format!("no relay is running, so {events} will be sent when one starts; see postrider status")
+            }
             EventStatus::Released => {
                 format!("after {wait_s} s {events} still being sent; see postrider quarantine list")
             }

@@ -26,16 +26,19 @@ fn results_other_than_the_requested_one_are_failures() {
     for became in EventStatus::ALL {
         let mut counts = Counts::from(EventStatus::ALL.map(|status| (status, 0)));
         counts.insert(became, 3);
-        assert_eq!(describe_counts(&counts), format!("3 {}", became.describe()));
+        assert_eq!(
+            describe_counts(&counts, Sender::Present),
+            format!("3 {}", became.describe(Sender::Present))
+        );
         for (verb, wanted) in [
             (OperatorAction::Retry, &[EventStatus::Delivered, EventStatus::Parked][..]),
             (OperatorAction::Discard, &[EventStatus::Discarded, EventStatus::Parked]),
             (OperatorAction::Park, &[EventStatus::Parked, EventStatus::Delivered]),
         ] {
-            let fine = failures(verb, &counts, wait).is_empty();
+            let fine = failures(verb, &counts, wait, Sender::Present).is_empty();
             assert_eq!(fine, wanted.contains(&became), "{verb:?} {became:?}");
         }
     }
     let counts = Counts::from([(EventStatus::NotRead, 1)]);
-    assert!(failures(OperatorAction::Retry, &counts, wait)[0].contains("within 7 s"));
+    assert!(failures(OperatorAction::Retry, &counts, wait, Sender::Present)[0].contains("within 7 s"));
 }
