@@ -5,6 +5,7 @@ pub(crate) mod cloud;
 pub(crate) mod compat;
 pub(crate) mod coverage;
 pub(crate) mod inspect;
+mod local_times;
 pub(crate) mod own_tables;
 pub(crate) mod recorded_relays;
 pub(crate) mod relay_row;
@@ -16,6 +17,7 @@ pub(crate) mod standbys;
 pub(crate) mod untrusted_code;
 
 pub(crate) use coverage::{coverage, record_slot_gap};
+pub use local_times::{check_event_times, check_time_column};
 pub(crate) use own_tables::own_table_problems;
 pub use own_tables::polling_warnings;
 pub use recorded_relays::{Intent, check_configuration};

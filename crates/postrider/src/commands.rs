@@ -85,6 +85,14 @@ async fn check_configuration(admin: &Admin, target: &RelayTarget, intent: Intent
     Ok(())
 }
 
+/// Warns a command that selects rows by their time if those times are not in UTC.
+async fn check_event_times(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    for warning in preflight::check_event_times(admin, target).await? {
+        notice(&warning.to_string());
+    }
+    Ok(())
+}
+
 fn exit_code(success: bool) -> ExitCode {
     if success { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

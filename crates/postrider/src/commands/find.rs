@@ -92,7 +92,7 @@ pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCod
     args.filter.require("find")?;
     selection::check_aggregates(config, &args.filter.aggregate)?;
     let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
-    let filter = selection::resolve(&admin, &args.filter).await?;
+    let filter = selection::resolve(&admin, &target, &args.filter).await?;
     // One extra event shows whether the limit truncates the result.
     let found =
         operator::find_events(&admin, &target, &config.outbox.columns(), &filter, args.limit + 1).await?;

@@ -4,8 +4,9 @@ mod guess;
 
 use std::process::ExitCode;
 
-use postrider_postgres::internal::operator;
+use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{TableName, TableSample};
+use postrider_relay::MappingSettings;
 
 use super::{connect, exit_code};
 use crate::config::{Config, OUTBOX_PRESETS, Sources, build};
@@ -26,10 +27,11 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
     let mut table = operator::describe_table(&admin, name).await?;
     let mut proposal = Proposal::default();
     proposal.set("table", name.to_string(), "");
-    if let Some((preset, has_due)) = matching_preset(&table) {
+    if let Some((preset, mapping)) = matching_preset(&table) {
         let comment = format!("guess: the columns match; see `postrider config --preset {preset}`");
         proposal.set("preset", preset, &comment);
-        if !has_due {
+        proposal.time_column = mapping.columns.occurred_at.column.to_string();
+        if mapping.due.is_none() {
             proposal.guess_due(&table);
         }
     } else {
@@ -46,19 +48,28 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
     } else {
         print(&format!("# Review the guesses, then check the result with `postrider preview`.\n\n{text}"))?;
     }
+    for warning in
+        preflight::check_time_column(&admin, std::slice::from_ref(name), &proposal.time_column).await?
+    {
+        notice(&warning.to_string());
+    }
     for decision in &proposal.decisions {
         notice(&format!("decision needed: {}", escape(decision)));
     }
     Ok(exit_code(proposal.decisions.is_empty()))
 }
 
-/// Returns the first preset whose required columns all exist, and whether it sets `outbox.due`.
-fn matching_preset(table: &TableSample) -> Option<(&'static str, bool)> {
+/// Returns the first preset whose required columns all exist, and its mapping.
+fn matching_preset(table: &TableSample) -> Option<(&'static str, MappingSettings)> {
     OUTBOX_PRESETS.iter().copied().filter(|preset| *preset != "none").find_map(|preset| {
         let sources = Sources { set: vec![format!("outbox.preset={preset}")], ..Sources::default() };
         let mapping = build::mapping(&sources.load().expect("built-in presets are valid").config);
         let signature = SIGNATURES.into_iter().filter(|(name, _)| *name == preset).map(|(_, column)| column);
-        let mut required = mapping.required_columns().into_iter().chain(signature);
-        required.all(|column| table.column(column).is_some()).then_some((preset, mapping.due.is_some()))
+        let is_match = mapping
+            .required_columns()
+            .into_iter()
+            .chain(signature)
+            .all(|column| table.column(column).is_some());
+        is_match.then_some((preset, mapping))
     })
 }

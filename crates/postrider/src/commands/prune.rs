@@ -18,6 +18,7 @@ pub(crate) async fn prune(config: &Config, args: &Prune) -> anyhow::Result<ExitC
     let target = build::target(config)?;
     let retention = build::retention(config, args.older_than);
     let admin = connect_to_relay(config, Intent::UseTables).await?;
+    super::check_event_times(&admin, &target).await?;
     let delivered = prune::delivered_xid(&admin, &target).await.inspect_err(|_| {
         notice("nothing was deleted, because it is unknown which events have been delivered");
     })?;

@@ -25,6 +25,9 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         build::publisher(config)?;
     }
     let admin = connect_to_relay(config, Intent::SetUp).await?;
+    if args.margin.is_some() {
+        super::check_event_times(&admin, &target).await?;
+    }
     let mut backfill_config = config.clone();
     if args.include_filtered {
         backfill_config.outbox.only.clear();

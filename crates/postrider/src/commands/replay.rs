@@ -73,7 +73,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     selection::check_aggregates(config, &replay.filter.aggregate)?;
     let target = build::target(config)?;
     let admin = connect_to_relay(config, Intent::UseTables).await?;
-    let filter = selection::resolve(&admin, &replay.filter).await?;
+    let filter = selection::resolve(&admin, &target, &replay.filter).await?;
     let mut found = operator::plan_replay_of(&admin, &target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => {

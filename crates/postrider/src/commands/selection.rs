@@ -1,7 +1,7 @@
 //! Turns the filter options of `find` and `replay` into a query, and maps the rows that it selects.
 
-use postrider_postgres::Admin;
 use postrider_postgres::internal::{EventFilter, OutboxRow, operator};
+use postrider_postgres::{Admin, RelayTarget};
 use postrider_relay::internal::Item;
 use postrider_relay::{AggregateKey, Change, Frame, Mapper, MappingSettings, Position};
 
@@ -23,7 +23,11 @@ pub(super) fn check_aggregates(config: &Config, keys: &[AggregateKey]) -> Result
 }
 
 /// Evaluates `--since` and `--until`, and prints how they were understood.
-pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::Result<EventFilter> {
+pub(super) async fn resolve(
+    admin: &Admin,
+    target: &RelayTarget,
+    args: &cli::EventFilter,
+) -> anyhow::Result<EventFilter> {
     let resolve = async |option: &str, time: Option<&cli::Time>| {
         let Some(time) = time else { return Ok(None) };
         let resolved = operator::resolve_time(admin, &time.text, time.ago_s).await?.map_err(|why| {
@@ -37,6 +41,9 @@ pub(super) async fn resolve(admin: &Admin, args: &cli::EventFilter) -> anyhow::R
     };
     let since = resolve("--since", args.since.as_ref()).await?;
     let until = resolve("--until", args.until.as_ref()).await?;
+    if since.is_some() || until.is_some() {
+        super::check_event_times(admin, target).await?;
+    }
     // The times are in ISO 8601 and UTC, so their first 19 characters can be compared.
     let seconds = |time: &Option<String>| time.as_deref().and_then(|time| time.get(..19)).map(str::to_owned);
     if seconds(&since).zip(seconds(&until)).is_some_and(|(since, until)| since > until) {

@@ -84,6 +84,10 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     // The cause of an error has been reported above.
     let early = quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await;
     findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
+    findings.extend(warnings(
+        Code::LocalTime,
+        preflight::check_event_times(&admin, &target).await.unwrap_or_default(),
+    ));
     findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
     match preflight::untrusted_code(&admin, &target).await {
         Ok(problems) => findings.extend(warnings(Code::UntrustedFunction, problems)),

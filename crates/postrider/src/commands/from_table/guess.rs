@@ -44,6 +44,8 @@ const PUBLISHED: &str = "publishedat publishedon processedat processedon sentat 
 pub(super) struct Proposal {
     pub(super) lines: Vec<String>,
     pub(super) decisions: Vec<String>,
+    /// The column with the event time, or empty.
+    pub(super) time_column: String,
 }
 
 impl Proposal {
@@ -63,6 +65,7 @@ impl Proposal {
 
     pub(super) fn guess(&mut self, name: &TableName, table: &TableSample) {
         let columns = assign(table);
+        self.time_column = columns.occurred_at.map(|column| column.name.clone()).unwrap_or_default();
         let due = due_column(table);
         let is_used = |column: &TableColumn| {
             let used = Role::ALL.into_iter().filter_map(|role| *columns.get(role));

@@ -1,6 +1,6 @@
 //! Deletes old outbox rows on a schedule.
 
-use postrider_postgres::internal::prune;
+use postrider_postgres::internal::{preflight, prune};
 use postrider_postgres::{Admin, Error, Pruned, Reason, RelayTarget, Retention, Server};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
@@ -28,6 +28,9 @@ pub(super) async fn run(Context { config, target, next_prune, .. }: &Context, se
 
 async fn prune(server: &Server, target: &RelayTarget, retention: &Retention) -> Result<Vec<Pruned>, Error> {
     let admin = Admin::connect(server).await?;
+    for problem in preflight::check_event_times(&admin, target).await? {
+        warn!(fix = problem.cure.first(), "{}: {}", problem.what, problem.why);
+    }
     let limits = prune::Limits::read(&admin, target, prune::delivered_xid(&admin, target).await?).await?;
     let mut tables = Vec::new();
     for table in target.tables() {
