@@ -12,13 +12,17 @@ fn synonyms(role: Role) -> &'static str {
     match role {
         Role::Id => "eventid messageid eventuuid uuid id",
         Role::AggregateType => {
-            "aggregatetype aggregatename entitytype entityname resourcetype streamtype eventabletype"
+            "aggregatetype aggregatetypename aggregatename entitytype entitytypename entityname resourcetype streamtype \
+             eventabletype"
         }
         Role::AggregateId => {
             "aggregateid aggregatekey aggregateidentifier entityid resourceid streamid eventableid partitionkey \
              orderingkey messagekey key"
         }
-        Role::EventType => "eventtype messagetype eventname type event kind name topic subject routingkey",
+        Role::EventType => {
+            "eventtype eventtypename messagetype messagetypename eventname messagename type typename event kind name topic \
+             subject routingkey"
+        }
         Role::EventVersion => "eventversion schemaversion",
         Role::Payload => "payload eventpayload eventdata body content data message value",
         Role::Headers => "headers messageheaders metadata meta",
@@ -172,7 +176,42 @@ fn assign(table: &TableSample) -> Columns<Option<&TableColumn>> {
     if let (None, Some(only), None) = (columns.payload, documents.next(), documents.next()) {
         columns.payload = Some(only);
     }
+    columns.event_type = columns.event_type.or_else(|| other_type_column(table, &columns));
     columns
+}
+
+/// Finds an unassigned column whose name suggests some kind of type, such as `record_type`. Even a wrong guess is easier to
+/// correct than one constant type for all events.
+fn other_type_column<'a>(
+    table: &'a TableSample,
+    assigned: &Columns<Option<&TableColumn>>,
+) -> Option<&'a TableColumn> {
+    const TYPES: [&str; 7] = ["type", "kind", "class", "eventname", "eventkey", "eventcode", "operation"];
+    const OTHER_SUBJECTS: [&str; 8] =
+        ["content", "mime", "media", "encoding", "compression", "error", "exchange", "aggregate"];
+    let has_any = |name: &str, words: &[&str]| words.iter().any(|word| name.contains(word));
+    let candidates = table.columns.iter().filter(|column| {
+        let name = comparable_name(column);
+        matches!(column.class, TypeClass::Text | TypeClass::Integer)
+            && (has_any(&name, &TYPES) || name == "action")
+            && !has_any(&name, &OTHER_SUBJECTS)
+            && Role::ALL
+                .into_iter()
+                .filter_map(|role| *assigned.get(role))
+                .all(|used| used.name != column.name)
+    });
+    candidates.min_by_key(|column| {
+        let name = comparable_name(column);
+        // Beside `owner_id`, the column `owner_type` describes the owner and not the event.
+        let is_reference = name
+            .strip_suffix("type")
+            .is_some_and(|subject| find(table, &format!("{subject}id"), |_| true).is_some());
+        (!has_any(&name, &["event", "message"]), column.class != TypeClass::Text, is_reference)
+    })
+}
+
+fn comparable_name(column: &TableColumn) -> String {
+    column.name.to_lowercase().replace('_', "")
 }
 
 /// Finds the first of `names` that a suitable column has, ignoring case, underscores and a suffix such as `Utc`.
@@ -183,7 +222,7 @@ fn find<'a>(
 ) -> Option<&'a TableColumn> {
     names.split_whitespace().find_map(|wanted| {
         table.columns.iter().find(|column| {
-            let name = column.name.to_lowercase().replace('_', "");
+            let name = comparable_name(column);
             matches!(name.strip_prefix(wanted), Some("" | "utc" | "ms" | "millis" | "unix" | "json"))
                 && suits(column)
         })

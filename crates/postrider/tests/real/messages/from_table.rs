@@ -109,3 +109,23 @@ async fn presets_are_recognized_and_open_decisions_are_named() -> Result<()> {
     assert!(error.contains("public.missing does not exist"), "{error}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_column_whose_name_suggests_a_type_is_proposed() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("from table types").await?).await?;
+    for (columns, expected) in [
+        (r#""Name" text, "EventTypeName" text"#, r#"event_type = "EventTypeName""#),
+        ("mime_type text, record_type text", r#"event_type = "record_type""#),
+        ("owner_type text, owner_id int, change_kind text", r#"event_type = "change_kind""#),
+        ("user_type text, domain_event_class text", r#"event_type = "domain_event_class""#),
+        ("entity_type text, content_type text", "event_type=t"),
+    ] {
+        env.execute(&format!(
+            "drop table if exists t; create table t (id uuid primary key, payload json, {columns})"
+        ))
+        .await?;
+        let (config, _) = expect(&env.admin, "config --from-table t", 0).await?;
+        assert!(config.contains(expected), "{config}");
+    }
+    Ok(())
+}
