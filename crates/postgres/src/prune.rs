@@ -4,9 +4,12 @@
 pub(crate) mod cancellations;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
+mod mark;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
+mod partitions;
 pub(crate) mod rehearsal;
+mod retry;
 
 use tokio_postgres::types::Type;
 
@@ -20,7 +23,9 @@ pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
 pub(crate) use delivered::own_limits;
 pub use delivered::{Limits, delivered_xid};
 pub use inbox::{inbox_prunable, prune_inbox};
-pub use outbox::{check_partitions, mark_published, oldest_partition, outbox_prune};
+pub use mark::mark_published;
+pub use outbox::outbox_prune;
+pub use partitions::{check_partitions, oldest_partition};
 
 const ACTIVITY: &str = include_str!("prune/activity.sql");
 

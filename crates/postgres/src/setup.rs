@@ -5,14 +5,17 @@ pub(crate) mod init;
 pub(crate) mod plan;
 mod polling;
 pub(crate) mod recover;
+mod script;
 pub(crate) mod slot;
+mod switch;
 
 pub use apply::check_role_creation;
 pub use init::{
-    inbox_plan, init_inbox, init_plan, init_roles, init_with_backfill, owner_backup_problem,
+    inbox_plan, init_inbox, init_plan, init_polling, init_roles, init_with_backfill, owner_backup_problem,
     published_tables, roles_plan_for,
 };
 pub(crate) use plan::changed_objects;
-pub use polling::{init_polling, polling_plan, switch_to_polling, switch_to_wal};
+pub use polling::polling_plan;
 pub use recover::{dismiss_gaps, record_moved_slot, repair};
 pub use slot::{slot_advance, slot_create, slot_drop, slot_forget, slot_list};
+pub use switch::{switch_to_polling, switch_to_wal};

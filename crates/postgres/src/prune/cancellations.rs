@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::outbox::retry_while_locked;
+use super::retry::retry_while_locked;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;

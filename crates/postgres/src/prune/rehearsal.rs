@@ -10,8 +10,9 @@ use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
 use super::delivered::{Limits, quarantined_rows};
+use super::mark::{count_marks, update_statement};
 use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
-use super::outbox::{count_marks, require_prunable_safely, update_statement, with_grants};
+use super::outbox::{require_prunable_safely, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::foreign_code::ForeignError;
 use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};

@@ -5,8 +5,9 @@
 
 use super::apply::{INIT_ROLES, apply, install, install_schema};
 use super::plan::{self, Component, Needs, Planned};
-use super::polling::{init_polling, polling_plan};
+use super::polling::{install_polling_schema, install_triggers, polling_plan};
 use super::slot::{ensure_slot, record_of, recorded_slots};
+use super::switch::switch_to_polling;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -88,6 +89,22 @@ pub async fn init_with_backfill(
     preflight::require_direct_connection(admin).await?;
     create_objects(admin, target, on_progress).await?;
     ensure_slot(admin, target, options, backfill, on_progress).await
+}
+
+/// Installs, upgrades or repairs the polling source. A relay that reads the WAL is switched to it. `backfill`
+/// selects existing rows to send first, and applies only to a new relay.
+pub async fn init_polling(
+    admin: &Admin,
+    target: &RelayTarget,
+    backfill: Option<&Backfill>,
+    on_progress: &mut (dyn FnMut(Progress) + Send),
+) -> Result<(), Error> {
+    let inspection = install_polling_schema(admin, target, backfill, on_progress).await?;
+    if inspection.record.is_some() && inspection.source().kind() == Source::Wal {
+        let is_lost = inspection.check_slot(target).is_err_and(|problem| problem.reason != Reason::SlotKind);
+        return Box::pin(switch_to_polling(admin, target, is_lost, on_progress)).await;
+    }
+    install_triggers(admin, target, &inspection, backfill, on_progress).await
 }
 
 /// Installs or upgrades the schema and creates the publication.

@@ -1,0 +1,143 @@
+//! Creates, drops and inspects the daily partitions of `sql/outbox_partitioned.sql`.
+
+use tokio_postgres::Row;
+
+use super::old_rows::Retention;
+use super::retry::{STATEMENT_LIMIT, retry_while_locked};
+use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::sql::quote::interval_text;
+use crate::sql::target::{RelayTarget, TableName};
+
+const DROP_PARTITION: &str = "select dropped, events from postrider.drop_outbox_partition($1::interval, $2)";
+
+/// Returns the default partition's name and size if the outbox has daily partitions, but none for tomorrow.
+const UNPREPARED: &str = "
+select p.partdefid::regclass::text as name, coalesce(pg_size_pretty(pg_relation_size(p.partdefid)), 'dropped') as size
+from pg_namespace n
+join pg_class c on c.relnamespace = n.oid and c.relname = 'outbox'
+join pg_partitioned_table p on p.partrelid = c.oid and p.partdefid <> 0
+where n.nspname = 'postrider'
+  and exists (select from pg_proc where pronamespace = n.oid and proname = 'create_outbox_partitions')
+  and not exists (select from pg_class
+    where relnamespace = n.oid and relname = ('outbox_' || to_char(current_date + 1, 'YYYYMMDD'))::name)";
+
+/// Returns the day of the oldest partition, if the outbox has daily partitions and can hold timers.
+const OLDEST_DAY: &str = r"
+select regexp_replace(min(p.relname::text), '^outbox_(....)(..)', '\1-\2-') as day
+from pg_namespace n
+join pg_class c on c.relnamespace = n.oid and c.relname = 'outbox'
+join pg_attribute a on a.attrelid = c.oid and a.attname = 'due_at'
+join pg_inherits i on i.inhparent = c.oid
+join pg_class p on p.oid = i.inhrelid and p.relname ~ '^outbox_[0-9]{8}$'
+where n.nspname = 'postrider' and exists (select from pg_proc where pronamespace = n.oid and proname = 'drop_outbox_partition')";
+
+/// Creates the daily partitions of the coming days.
+pub(super) async fn create_partitions(admin: &Admin) -> Result<(), Error> {
+    const WHAT: &str = "create the outbox's next partitions";
+    /// Four steps are needed, and a few more if one of them has to be repeated.
+    const STEPS_MAX: u32 = 10;
+    let has_steps = "select where to_regproc('postrider.advance_outbox_partitions') is not null";
+    if !admin.exists(WHAT, Operation::Relay, has_steps, &[]).await? {
+        // `init` has not upgraded the schema yet.
+        return retry_while_locked(admin, WHAT, "select postrider.create_outbox_partitions()", &[])
+            .await
+            .map(drop);
+    }
+    for _ in 0..STEPS_MAX {
+        let step = "select where postrider.advance_outbox_partitions()";
+        if retry_while_locked(admin, WHAT, step, &[]).await?.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Drops the old partitions that no relay needs. Returns their names and the number of their rows.
+pub(super) async fn drop_partitions(
+    admin: &Admin,
+    target: &RelayTarget,
+    retention: &Retention,
+) -> Result<(Vec<String>, u64), Error> {
+    let (mut names, mut rows) = (Vec::new(), 0);
+    let age = interval_text(retention.older_than);
+    loop {
+        let parameters = [age.as_str(), target.slot()];
+        let found = if target.archive().is_some() {
+            drop_empty_partition(admin, &parameters).await?
+        } else {
+            retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?
+        };
+        let Some((name, events)) = found.first().and_then(|row| {
+            Some((
+                row.get::<_, Option<String>>("dropped")?,
+                row.get::<_, Option<i64>>("events")?.cast_unsigned(),
+            ))
+        }) else {
+            return Ok((names, rows));
+        };
+        names.push(name);
+        rows += events;
+    }
+}
+
+/// Drops the next partition only if an earlier run has moved all its rows to the archive.
+async fn drop_empty_partition(admin: &Admin, parameters: &[&str]) -> Result<Vec<Row>, Error> {
+    let what = "drop an archived partition of the outbox";
+    admin.begin(what).await?;
+    let typed = text_parameters(parameters);
+    let mut found =
+        match admin.query_within(what, Operation::Relay, STATEMENT_LIMIT, DROP_PARTITION, &typed).await {
+            Err(error) if error.is_conflict() => Vec::new(),
+            found => found?,
+        };
+    found.retain(|row| row.get::<_, Option<i64>>("events") == Some(0));
+    admin.end(what, if found.is_empty() { "rollback" } else { "commit" }).await?;
+    Ok(found)
+}
+
+/// Returns a warning if tomorrow's rows would go to the default partition. It reads only the catalog.
+pub async fn check_partitions(admin: &Admin, target: &RelayTarget) -> Result<Option<FatalProblem>, Error> {
+    if !target.tables().contains(&TableName::default_outbox()) {
+        return Ok(None);
+    }
+    let rows = admin.query("look for the daily partitions", Operation::Relay, UNPREPARED, &[]).await?;
+    Ok(rows.first().map(|row| {
+        let (name, size): (&str, &str) = (row.get("name"), row.get("size"));
+        let why = format!(
+            "new rows go to {name} ({size}), from which they have to be deleted one by one; pruning creates the partitions"
+        );
+        FatalProblem::new(Reason::NoTable, "postrider.outbox has no partition for tomorrow", why)
+            .fix("set prune.older_than = \"7d\"")
+    }))
+}
+
+/// Returns the day of the oldest daily partition, such as `2026-01-31`. The timers of earlier days have been dropped.
+pub async fn oldest_partition(admin: &Admin, target: &RelayTarget) -> Result<Option<String>, Error> {
+    if !target.tables().contains(&TableName::default_outbox()) {
+        return Ok(None);
+    }
+    let rows = admin.query("look for the daily partitions", Operation::Operate, OLDEST_DAY, &[]).await?;
+    Ok(rows.first().and_then(|row| row.get("day")))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::sql::schema;
+
+    #[test]
+    fn the_partitioned_outbox_has_the_standard_columns() {
+        let partitioned = include_str!("../../../../sql/outbox_partitioned.sql");
+        let columns: Vec<_> =
+            schema::create_table("outbox").lines().filter(|l| l.starts_with("    ")).collect();
+        assert_eq!(columns.len(), 17);
+        for column in columns {
+            let column = column.replace("id             uuid primary key", "id             uuid not null");
+            // The last column has no comma before its comment.
+            let definition = column.split("--").next().unwrap_or_default().trim_end();
+            assert!(partitioned.contains(definition), "{column}");
+        }
+    }
+}
