@@ -248,7 +248,7 @@ impl Admin {
         options: SlotOptions,
         on_progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<(), Error> {
-        setup::slot_create(self, target, options, on_progress).await
+        setup::slot_create(self, target, options, on_progress).await.map(drop)
     }
 
     /// Drops a slot, discarding its undelivered events. Returns false if it does not exist. Its row in

@@ -88,7 +88,7 @@ pub async fn init_with_backfill(
     }
     preflight::require_direct_connection(admin).await?;
     create_objects(admin, target, on_progress).await?;
-    ensure_slot(admin, target, options, backfill, on_progress).await
+    ensure_slot(admin, target, options, backfill, on_progress).await.map(drop)
 }
 
 /// Installs, upgrades or repairs the polling source. A relay that reads the WAL is switched to it. `backfill`

@@ -90,7 +90,7 @@ pub async fn repair(
         preflight::coverage(admin, target, Mode::Record).await?;
     }
     if recovery.slot == SlotRepair::Replace {
-        return ensure_slot(admin, target, options, Some(&recovery.backfill), on_progress).await;
+        return ensure_slot(admin, target, options, Some(&recovery.backfill), on_progress).await.map(drop);
     }
     wait_for_writers(admin, target, options.wait).await?;
     source::backfill_slot(admin, target, &recovery.backfill, recovery.slot == SlotRepair::Keep)

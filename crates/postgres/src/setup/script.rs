@@ -68,12 +68,23 @@ struct Block<'a> {
 
 impl<'a> Block<'a> {
     fn parse(sql: &'a str) -> Option<Self> {
-        let (test, body) = sql.strip_prefix("if ")?.strip_suffix("\nend if")?.split_once(" then\n")?;
-        let named = body.strip_prefix("    step := '").and_then(|rest| rest.split_once("';\n"));
-        let (step, body) = named.map_or((None, body), |(step, body)| (Some(step), body));
-        let lines: Vec<_> = body.lines().map(|line| line.strip_prefix("    ").unwrap_or(line)).collect();
-        Some(Self { test, step, body: lines.join("\n") })
+        let block = sql.strip_prefix("if ")?.strip_suffix("end if")?;
+        let (test, step, body) = if let Some((head, rest)) = block.split_once("step :=") {
+            let (name, body) = rest.split_once(';')?;
+            (head.trim_end().strip_suffix("then")?, Some(name.trim().trim_matches('\'')), body)
+        } else {
+            let (test, body) = block.split_once("then\n")?;
+            (test, None, body)
+        };
+        Some(Self { test: test.trim(), step, body: unindent(body) })
     }
+}
+
+/// Removes the indentation of the first line from all lines, for the output of `init --dry-run`.
+fn unindent(text: &str) -> String {
+    let text = text.trim_start_matches('\n').trim_end();
+    let indentation = &text[..text.len() - text.trim_start().len()];
+    text.lines().map(|line| line.strip_prefix(indentation).unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }
 
 /// The tests of a script's steps. Each is a Boolean expression that needs no privileges.
@@ -266,6 +277,20 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
         assert_eq!(function.facts, ["body f b", "default f g()"]);
         assert_eq!((check.is_due, &*check.name, &*check.sql), (false, "t", "alter table t add constraint c"));
         assert!(super::objects(script, &["two"].into())[0].sql.ends_with("$$"));
+    }
+
+    #[test]
+    fn a_step_does_not_depend_on_its_indentation() {
+        for (outer, inner) in [("", ""), ("", "  "), ("", "\t"), ("    ", "        ")] {
+            let script = format!(
+                "{outer}if t then\n{inner}step := 'index postrider.i';\n{inner}a;\n{inner}b;\n{outer}end if;"
+            );
+            let [index] = &super::objects(&script, &["t"].into())[..] else { panic!("one object") };
+            assert_eq!(
+                (&index.kind, &*index.name, &*index.sql, index.is_due),
+                (&Kind::Index, "i", "a;\nb", true)
+            );
+        }
     }
 
     #[test]

@@ -108,34 +108,34 @@ pub(super) async fn recorded_slots(
 }
 
 /// Creates and records the target's slot, or records an existing one if that is safe. Fails with
-/// [`Error::Stop`] if the schema or publication is missing.
+/// [`Error::Stop`] if the schema or publication is missing. Returns whether the slot is new.
 pub async fn slot_create(
     admin: &Admin,
     target: &RelayTarget,
     options: SlotOptions,
     on_progress: &mut (dyn FnMut(Progress) + Send),
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     ensure_slot(admin, target, options, None, on_progress).await
 }
 
-/// Creates and records the slot if necessary, then runs [`preflight::check`].
+/// Creates and records the slot if necessary, then runs [`preflight::check`]. Returns whether the slot is new.
 pub(super) async fn ensure_slot(
     admin: &Admin,
     target: &RelayTarget,
     options: SlotOptions,
     backfill: Option<&Backfill>,
     on_progress: &mut (dyn FnMut(Progress) + Send),
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     preflight::require_source(admin, target.slot(), Source::Wal).await?;
     let inspection = preflight::inspect(admin, target).await?;
     // A promoted slot is left to the relay, which may be able to prove that it has no gap.
     let promoted = inspection.awaits_adoption(target);
     let result = if promoted { Ok(()) } else { inspection.check(target) };
-    let (must_create, must_record) = match result.as_ref().map_err(|problem| problem.reason) {
+    let (must_create, must_record) = match result {
         Ok(()) => (false, false),
-        Err(Reason::SlotUnrecorded) => (false, true),
-        Err(Reason::NoSlot) => (true, true),
-        Err(_) => return result.map_err(Error::from),
+        Err(problem) if problem.reason == Reason::SlotUnrecorded => (false, true),
+        Err(problem) if problem.reason == Reason::NoSlot => (true, true),
+        Err(problem) => return Err(problem.into()),
     };
     let backfill_started = must_record && source::has_started_backfill(admin, target).await?;
     if must_record && !must_create && (backfill_started || backfill.is_some()) {
@@ -154,7 +154,10 @@ pub(super) async fn ensure_slot(
         preflight::record_slot(admin, Operation::Relay, target).await?;
     }
     on_progress(Progress::Object { object: record_of(target), created: must_record });
-    if promoted { Ok(()) } else { preflight::check(admin, target, None).await.map(drop) }
+    if !promoted {
+        preflight::check(admin, target, None).await?;
+    }
+    Ok(must_create)
 }
 
 /// The name of the step that records the slot.

@@ -92,7 +92,7 @@ fn unframe(script: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Splits a script into statements, without its frame, leading comments and final semicolons. A statement ends at a line
-/// that ends with a semicolon outside `$$` quotes, and an `if` block at an `end if` that is not indented.
+/// that ends with a semicolon outside `$$` quotes, and an `if` block at the first such line that is `end if`.
 pub(crate) fn statements(script: &str) -> Vec<&str> {
     let script = unframe(script).map_or(script, |(_, statements, _)| statements);
     let mut statements = Vec::new();
@@ -105,10 +105,13 @@ pub(crate) fn statements(script: &str) -> Vec<&str> {
         }
         let code = line.split("--").next().unwrap_or_default().trim_end();
         if !code.is_empty() {
-            let first = *start.get_or_insert(offset);
+            let first = *start.get_or_insert(offset + code.len() - code.trim_start().len());
             in_body ^= code.matches("$$").count() % 2 == 1;
-            let end =
-                if script[first..].starts_with("if ") { code == "end if;" } else { code.ends_with(';') };
+            let end = if script[first..].starts_with("if ") {
+                code.trim_start() == "end if;"
+            } else {
+                code.ends_with(';')
+            };
             if !in_body && end {
                 statements.push(&script[first..offset + code.len() - 1]);
                 start = None;

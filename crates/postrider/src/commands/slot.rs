@@ -152,20 +152,11 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
     let target = build::target(config)?.with_slot(name).map_err(|error| ConfigError(error.to_string()))?;
     let admin = connect(config).await?;
     check_configuration(&admin, &target, Intent::SetUp).await?;
-    let mut created = false;
-    let mut print_progress = |progress: Progress| {
-        if !json {
-            print_progress(&progress);
-            return;
-        }
-        // Progress is reported for both the slot and its row in `postrider.relay`.
-        created |=
-            matches!(&progress, Progress::Object { object, created: true } if object.starts_with("slot "));
-        print_waiting(&progress);
-    };
+    let on_progress =
+        &mut |progress: Progress| if json { print_waiting(&progress) } else { print_progress(&progress) };
     let is_new =
         preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_none());
-    setup::slot_create(&admin, &target, options, &mut print_progress).await?;
+    let created = setup::slot_create(&admin, &target, options, on_progress).await?;
     if is_new {
         Skipped::Existing.record(&admin, name).await?;
     }
