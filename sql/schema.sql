@@ -109,9 +109,8 @@ create table if not exists postrider.relay (
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
     last_decision     bigint,               -- the id of the last request that postrider.decide has applied
-    decisions_seen    jsonb                 -- the relay's session, the last of those ids that it has seen, and the ids
-                                            -- that still have an event at the broker: {"session", "id", "unsettled"};
-                                            -- "erasures" and "delivered" are described at postrider.erase_unstored
+    decisions_seen    jsonb                 -- how far the relay has followed those requests; the members are defined in
+                                            -- crates/postgres/src/sql/decisions_seen.rs
 );
 
 -- Of a table that an earlier version made.

@@ -41,6 +41,7 @@ use crate::error::{Condition, Error};
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::{POLLS, Source};
 use crate::source::polling::lease::LeaseHolder;
+use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::position::{self, RowError};
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
@@ -196,7 +197,7 @@ impl Quarantine {
              set local lock_timeout = {lock_ms};
              set local idle_in_transaction_session_timeout = {idle_ms};
              select 1 from postrider.relay r where {row} and ({needs_lock}{records_session}) for update;
-             select slot, j ->> 'last_decision' as last, j #>> '{{decisions_seen,id}}' as seen
+             select slot, j ->> 'last_decision' as last, j ->> 'decisions_seen' as seen
              from postrider.relay r, to_jsonb(r) j where {row};
              select {holder_and_position};
              select {level} as level, exists (select from pg_class
@@ -213,9 +214,9 @@ impl Quarantine {
         for message in &answer {
             match message {
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => {
-                    let id =
-                        |column: &str| row.get(column).and_then(|id| id.parse().ok()).unwrap_or_default();
-                    (recorded, last_decision, seen_decision) = (true, id("last"), id("seen"));
+                    recorded = true;
+                    last_decision = row.get("last").and_then(|id| id.parse().ok()).unwrap_or_default();
+                    seen_decision = DecisionsSeen::parse(row.get("seen")).map_or(0, |seen| seen.last);
                 }
                 SimpleQueryMessage::Row(row) if row.columns()[0].name() == "pid" => {
                     holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());

@@ -1,6 +1,7 @@
 //! The names, values and scripts from which SQL statements are built. Nothing here performs I/O.
 
 pub(crate) mod checkpoint;
+pub(crate) mod decisions_seen;
 pub(crate) mod position;
 pub(crate) mod quote;
 pub(crate) mod schema;

@@ -17,6 +17,7 @@ use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
 use crate::prune::delivered::WRITE_WAL;
+use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "follow the decision";
@@ -55,8 +56,10 @@ pub(super) async fn is_applied_at_commit(admin: &Admin, slot: &str) -> Result<bo
     let (deadline, statement) = (Instant::now() + SESSION_START, include_str!("compat/can_decide.sql"));
     loop {
         let rows = admin.query("check the relay's version", Operation::Operate, statement, &[slot]).await?;
-        let (is_applied, has_run): (bool, bool) = (rows[0].get("is_applied"), rows[0].get("has_run"));
-        if is_applied || !has_run || Instant::now() >= deadline {
+        let (active, seen): (Option<&str>, _) =
+            (rows[0].get("session"), DecisionsSeen::parse(rows[0].get("seen")));
+        let is_applied = active.is_none() || active == seen.as_ref().map(|seen| &*seen.session);
+        if is_applied || seen.is_none() || Instant::now() >= deadline {
             return Ok(is_applied);
         }
         sleep(POLL_INTERVAL).await;

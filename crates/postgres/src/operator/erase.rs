@@ -19,7 +19,8 @@ use crate::operator::requests::Withdrawal;
 use crate::operator::spellings::{aggregate_hashes, id_spellings};
 use crate::operator::stored_events::IS_ERASED;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::sql::quote::{quoted, text_array};
+use crate::sql::decisions_seen::DecisionsSeen;
+use crate::sql::quote::{literal, quoted, text_array};
 use crate::sql::state::FINAL;
 use crate::{preflight, source};
 
@@ -29,10 +30,6 @@ pub use timers::SelectedTimers;
 
 const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
-
-/// The SQL condition that the relay has not reported the result of the last decision about the row `q`.
-const IS_UNSETTLED: &str = "exists (select from postrider.relay r where r.slot = q.slot
-    and (q.command_id > (r.decisions_seen ->> 'id')::bigint or r.decisions_seen -> 'unsettled' @> to_jsonb(q.command_id)))";
 
 /// The selected rows of the quarantine table.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +63,7 @@ async fn select_stored(
     action: &str,
 ) -> Result<(StoredRows, Withdrawal), Error> {
     // A repeated command waits again for the rows that the relay may still be sending.
-    let is_unsettled = SchemaLevel::read(admin).await?.or_null(SchemaLevel::DECISIONS, IS_UNSETTLED);
+    let is_unsettled = unsettled_rows(admin).await?;
     let statement = format!(
         "select count(*) filter (where not {IS_ERASED}) as rows, count(*) filter (where q.state not in {FINAL}) as undelivered,
            now() as at, {action}
@@ -78,6 +75,20 @@ async fn select_stored(
     let row = &result.map_err(|error| with_operator_grants(admin, error))?[0];
     let [rows, undelivered] = ["rows", "undelivered"].map(|column| row.get::<_, i64>(column).cast_unsigned());
     Ok((StoredRows { rows, undelivered }, Withdrawal { at: row.get("at") }))
+}
+
+/// An SQL condition that the relay has not reported the result of the last decision about the row `q`.
+async fn unsettled_rows(admin: &Admin) -> Result<String, Error> {
+    let mut terms = vec!["false".to_owned()];
+    if SchemaLevel::read(admin).await? >= SchemaLevel::DECISIONS {
+        for row in query(admin, "select slot, decisions_seen::text as seen from postrider.relay", &[]).await?
+        {
+            terms.extend(DecisionsSeen::parse(row.get("seen")).map(|seen| {
+                format!("q.slot = {} and {}", literal(row.get("slot")), seen.is_unsettled_sql("q.command_id"))
+            }));
+        }
+    }
+    Ok(terms.join(" or "))
 }
 
 fn with_operator_grants(admin: &Admin, error: Error) -> Error {
@@ -131,7 +142,11 @@ pub async fn erasure_outcome(admin: &Admin, erasure: Withdrawal) -> Result<Optio
     }
     let (statement, at) = (include_str!("erase/outcome.sql"), (&erasure.at as _, Type::TIMESTAMPTZ));
     let rows = admin.query_within(WHAT, Operation::Operate, SCAN_TIMEOUT, statement, &[at]).await?;
-    Ok(Some(["discarded", "delivered"].map(|column| rows[0].get::<_, i64>(column).cast_unsigned())))
+    let stored = |column: &str| rows.iter().map(|row| row.get::<_, i64>(column).cast_unsigned()).sum::<u64>();
+    let unstored = rows
+        .iter()
+        .filter_map(|row| DecisionsSeen::parse(row.get("seen"))?.delivered.remove(&row.get::<_, i64>("id")));
+    Ok(Some([stored("discarded"), stored("delivered") + unstored.sum::<u64>()]))
 }
 
 /// Returns the relays that have unsent events from before the erasure in `postrider.existing` or `postrider.captured`.

@@ -22,6 +22,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::Source;
+use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::position;
 use crate::sql::quote::quoted;
 use crate::sql::state::RowState::{Delivered, Discarded, Parked, Released};
@@ -349,7 +350,14 @@ impl Withdrawal {
     async fn senders(self, admin: &Admin) -> Result<Vec<String>, Error> {
         let statement = include_str!("requests/senders.sql");
         let rows = query(admin, "follow the decision", statement, &[(&self.at, Type::TIMESTAMPTZ)]).await?;
-        Ok(rows.iter().map(|row| row.get("slot")).collect())
+        let is_settled = |row: &Row| {
+            row.get("is_applied")
+                && DecisionsSeen::parse(row.get("seen")).is_some_and(|seen| seen.is_settled(row.get("id")))
+        };
+        let mut slots: Vec<String> =
+            rows.iter().filter(|row| !is_settled(row)).map(|row| row.get("slot")).collect();
+        slots.dedup();
+        Ok(slots)
     }
 }
 

@@ -17,6 +17,7 @@ use super::waiting::INDEX_SCANS_ONLY;
 use super::{Parameter, Transaction, key, row_position, store};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::position::{self, RowError};
 use crate::sql::state::RowState;
 
@@ -45,24 +46,51 @@ impl Transaction<'_> {
     /// Lets commands change the rows while this session is active. Any task does this once the schema allows it, because
     /// `init` can run at any time.
     pub(super) async fn record_session(&self, task: &Task) -> Result<(), Error> {
-        if self.owner.must_record_session() && self.schema >= SchemaLevel::DECISIONS {
-            let is_starting = matches!(task, Task::Open { .. });
-            self.execute(include_str!("decisions/record_session.sql"), &[(&is_starting, Type::BOOL)]).await?;
+        if !self.owner.must_record_session() || self.schema < SchemaLevel::DECISIONS {
+            return Ok(());
+        }
+        let decode = |row: &Row| {
+            // The session reads the table after all earlier decisions.
+            let new = DecisionsSeen {
+                session: row.try_get("session")?,
+                last: self.last_decision,
+                follows_erasures: row.try_get("may_read_requests")?,
+                ..DecisionsSeen::default()
+            };
+            Ok((DecisionsSeen::parse(row.try_get("seen")?), new))
+        };
+        // A session can start again under the same lease.
+        if let Some((old, new)) = self.query(include_str!("decisions/session.sql"), &[], decode).await?.pop()
+            && (matches!(task, Task::Open { .. }) || old.is_none_or(|old| old.session != new.session))
+        {
+            self.record_seen(&new).await?;
         }
         Ok(())
+    }
+
+    async fn read_seen(&self) -> Result<Option<DecisionsSeen>, Error> {
+        let statement = "select decisions_seen::text from postrider.relay where slot = $1";
+        Ok(self.query(statement, &[], |row| Ok(DecisionsSeen::parse(row.try_get(0)?))).await?.pop().flatten())
+    }
+
+    /// The transaction must have locked the relay's row before it read the previous value.
+    async fn record_seen(&self, seen: &DecisionsSeen) -> Result<(), Error> {
+        self.execute(include_str!("decisions/record_seen.sql"), &[(&seen.to_json(), Type::TEXT)])
+            .await
+            .map(drop)
     }
 
     /// Runs [`Task::Refresh`].
     pub(super) async fn refresh(&self, refresh: &Refresh) -> Result<TaskOutput, Error> {
         let request = &refresh.decision.command.request;
-        if self.schema >= SchemaLevel::DECISIONS {
-            let seen: [Parameter<'_>; 4] = [
-                (&refresh.seen, Type::INT8),
-                (&refresh.unsettled, Type::INT8_ARRAY),
-                (&request.id, Type::INT8),
-                (&i64::try_from(refresh.delivered).unwrap_or(i64::MAX), Type::INT8),
-            ];
-            self.execute(include_str!("decisions/record_seen.sql"), &seen).await?;
+        if self.schema >= SchemaLevel::DECISIONS
+            && let Some(old) = self.read_seen().await?
+        {
+            let mut seen = DecisionsSeen { last: refresh.seen, unsettled: refresh.unsettled.clone(), ..old };
+            if refresh.delivered > 0 {
+                seen.delivered.entry(request.id).or_insert(refresh.delivered as u64);
+            }
+            self.record_seen(&seen).await?;
         }
         let heads = self.heads(&request.aggregates, &request.positions).await?;
         Ok(TaskOutput::Refreshed(heads.iter().map(|head| (head.key, head.is_released())).collect()))

@@ -1,8 +1,7 @@
--- Counts the undelivered events that the transaction that began at $1 has erased: the stored ones that stay discarded, and
--- those that the broker has confirmed after all. The relay reports the number of the confirmed events that have no row.
+-- For each request of the transaction that began at $1, counts the stored events that it has erased before their delivery: those
+-- that stay discarded, and those that the broker has confirmed after all.
 -- Schema: 9 and later
-select coalesce(sum(stored.discarded), 0)::bigint as discarded,
-  coalesce(sum(stored.delivered + coalesce((r.decisions_seen #>> array['delivered', c.id::text])::bigint, 0)), 0)::bigint as delivered
+select c.id, stored.discarded, stored.delivered, r.decisions_seen::text as seen
 from postrider.command c
 left join postrider.relay r on r.slot = c.argument ->> 'slot'
 cross join lateral (
