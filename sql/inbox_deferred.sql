@@ -661,6 +661,7 @@ set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
     message postrider.inbox_deferred;
     known   text;
+    skipped boolean;
 begin
     perform postrider.inbox_require_read_committed();
     perform postrider.inbox_check_failure(reason, retry_for);
@@ -686,7 +687,9 @@ begin
         update postrider.inbox_deferred d set crashes = 0 where d.number = number and d.crashes > 0;
         return message.state;
     end if;
-    if postrider.inbox_skip_discarded(message) and reason = 'early' or reason is null or reason = 'mismatch' then
+    -- An early message may only have been waiting for sequence numbers that were discarded.
+    skipped := postrider.inbox_skip_discarded(message);
+    if (skipped and reason = 'early') or reason is null or reason = 'mismatch' then
         message.due_at := clock_timestamp();
     else
         message := postrider.inbox_after_failure(message, reason, error, retry_for);
