@@ -189,17 +189,17 @@ impl<'a> Driver<'a> {
                 );
                 self.writer.batch_execute(&call).await?;
             }
-            Step::Database(DatabaseAction::Prune) => finished = Some(self.prune().run().await?),
+            Step::Database(DatabaseAction::Prune) => finished = Some(self.prune().run_with_preview().await?),
             Step::Database(action) => self.change_database(action, model, due).await?,
             Step::Queue(action, relay, route) => self.change_queue(action, relay, route).await?,
             Step::Relay(action, relay) => self.change_relay(action, relay, model).await?,
             Step::Request(request, relay, selector) => {
-                finished = Some(self.request(request, relay, selector, wait)?.run().await?);
+                finished = Some(self.request(request, relay, selector, wait)?.run_with_preview().await?);
             }
             Step::Replay(mode, relay, selector) => {
                 finished = Some(self.replay(mode, relay, selector, wait).await?);
             }
-            Step::Erase(selector) => finished = Some(self.erase(selector, wait).run().await?),
+            Step::Erase(selector) => finished = Some(self.erase(selector, wait).run_with_preview().await?),
             Step::During(decision, relay, selector, activity) => {
                 finished = Some(
                     Box::pin(self.decide_during((decision, relay, selector), activity, wait, due)).await?,
@@ -379,7 +379,7 @@ impl<'a> Driver<'a> {
             RelayAction::LoseSlot => {
                 self.kill(name).await?;
                 if is_wal {
-                    return admin.expect(&["slot", "drop", "--yes"]).await.map(drop);
+                    return self.give_up(name, "slot drop", &model.report).await;
                 }
                 return Ok(self.admin.batch_execute(&disable).await?);
             }
@@ -390,14 +390,14 @@ impl<'a> Driver<'a> {
             RelayAction::Start | RelayAction::AutoRecover => {}
             RelayAction::Recover => _ = admin.expect(&["recover"]).await?,
             RelayAction::Forget => {
-                admin.expect(&["slot", "forget", "--yes"]).await?;
+                self.forget(name).await?;
                 admin.expect(&["init", "--source", "wal", "--existing", "publish"]).await?;
             }
             RelayAction::Dismiss => {
                 admin.expect(&["slot", "create"]).await?;
-                admin.expect(&["recover", "--dismiss", "--yes"]).await?;
+                self.give_up(name, "recover --dismiss", &model.report).await?;
             }
-            RelayAction::Advance => _ = admin.expect(&["slot", "advance", "--to", "end", "--yes"]).await?,
+            RelayAction::Advance => self.give_up(name, "slot advance --to end", &model.report).await?,
         }
         self.start_relay(name, model, action == RelayAction::AutoRecover).await
     }

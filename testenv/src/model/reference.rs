@@ -11,6 +11,7 @@ mod operations;
 mod races;
 mod refusal;
 mod relay;
+mod unread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +26,7 @@ use super::step::{
 
 pub(super) use refusal::Refusal;
 pub(super) use relay::{Item, Message, Process, Relay};
+pub(super) use unread::Unread;
 
 /// The greatest number of ways in which the model applies one step.
 const OUTCOMES_MAX: usize = 128;
@@ -105,6 +107,8 @@ pub(super) struct Report {
     pub(super) fails: bool,
     /// Numbers in its JSON output, by JSON pointer. Pointers that are joined by ` + ` stand for their sum.
     pub(super) counts: Vec<(&'static str, usize)>,
+    /// What it and its preview must say about unread events, if it drops those.
+    pub(super) unread: Option<Unread>,
     /// A word that its notices must contain.
     pub(super) warning: Option<&'static str>,
 }
@@ -202,12 +206,20 @@ impl Model {
             Step::CancelTimer(aggregate, route) => next.cancel_timer(aggregate, route),
             Step::Database(action) => next.change_database(action)?,
             Step::Queue(action, relay, route) => next.change_queue(action, relay, route)?,
-            Step::Relay(action, relay) => next.change_relay(action, relay)?,
+            Step::Relay(action, relay) => {
+                if matches!(action, RelayAction::LoseSlot | RelayAction::Advance) {
+                    let (items, lost) = (self.relay(relay).items.iter(), [State::Unread, State::Outstanding]);
+                    next.report.unread = Some(Unread::of(items, &lost, &self.events));
+                }
+                next.change_relay(action, relay)?;
+            }
             Step::Request(request, relay, selector) => next.request(request, relay, selector)?,
             Step::Replay(mode, relay, selector) => next.replay(mode, relay, selector)?,
             Step::Erase(selector) => next.erase(selector)?,
             Step::During(decision, relay, selector, activity) => {
                 next.decide_during(decision, relay, selector, activity)?;
+                // Whether the relay had read an event at the moment of the decision is part of the race.
+                next.report.unread = None;
             }
         }
         next.settle()?;

@@ -11,13 +11,16 @@ use tokio::time::timeout;
 use super::Driver;
 use super::database::{ADMIN, OPERATOR};
 use super::queues::AUDIT;
-use crate::model::reference::{EventId, Report, Wait};
+use crate::model::reference::{EventId, Report, Unread, Wait};
 use crate::model::step::{Label, RelayName, Replay, Request, Route, Selector};
 use crate::relay::{Output, Program};
 use crate::{LIMIT, eventually};
 
 /// How long a statement may wait for a lock of the frozen relay or the replay before the relay continues.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+/// The counts that a preview shares with the report of its command.
+const PREVIEWED: [&str; 5] = ["/events", "/rows/outbox", "/discarded", "/0/rows", "/stored"];
 
 /// A command line, and the configuration with which it runs.
 pub(super) struct Invocation {
@@ -29,6 +32,8 @@ pub(super) struct Invocation {
 pub(super) struct Finished {
     line: String,
     output: Output,
+    /// The same command without `--yes`, which ran just before it.
+    preview: Option<Box<Finished>>,
 }
 
 impl Driver<'_> {
@@ -126,6 +131,27 @@ impl Driver<'_> {
         }
     }
 
+    /// Runs an administrator's command that gives up events, and checks its preview.
+    pub(super) async fn give_up(&self, name: RelayName, command: &str, report: &Report) -> Result<()> {
+        let invocation = Invocation { program: self.program(name, ADMIN), line: format!("{command} --yes") };
+        let finished = invocation.run_with_preview().await?;
+        ensure!(finished.output.code == Some(0), "{finished}");
+        finished.check_preview(report, self.outbox.table)
+    }
+
+    /// Runs `slot forget`, which has no JSON output, and checks that its preview names the events that it deletes.
+    pub(super) async fn forget(&self, name: RelayName) -> Result<()> {
+        let program = self.program(name, ADMIN);
+        let preview = program.output(&["slot", "forget"]).await?.stderr;
+        let report = program.expect(&["slot", "forget", "--yes"]).await?;
+        let agrees = match report.trim_end().split_once("; deleted ") {
+            Some((_, events)) => preview.contains(&format!("and {events}")),
+            None => !preview.contains("unsent"),
+        };
+        ensure!(agrees, "postrider slot forget has announced {preview:?}, but reports {report:?}");
+        Ok(())
+    }
+
     fn selection(&self, selector: Selector) -> String {
         match selector {
             Selector::Id(label) => format!("--id {}", self.ids[&EventId(label, 0)]),
@@ -166,15 +192,28 @@ impl Invocation {
     /// Runs the command with `--json`.
     pub(super) async fn run(self) -> Result<Finished> {
         let arguments: Vec<_> = self.line.split_whitespace().chain(["--json"]).collect();
-        Ok(Finished { output: self.program.output(&arguments).await?, line: arguments.join(" ") })
+        Ok(Finished {
+            output: self.program.output(&arguments).await?,
+            line: arguments.join(" "),
+            preview: None,
+        })
+    }
+
+    /// Like [`Self::run`], but first runs the preview if the command needs a confirmation.
+    pub(super) async fn run_with_preview(self) -> Result<Finished> {
+        if !self.line.contains("--yes") {
+            return self.run().await;
+        }
+        let line = self.line.replace("--yes", if self.line.starts_with("prune") { "--dry-run" } else { "" });
+        let preview = Self { program: self.program.clone(), line }.run().await?;
+        Ok(Finished { preview: Some(Box::new(preview)), ..self.run().await? })
     }
 }
 
 impl Finished {
     /// Compares the command's result with `report`. `table` is the name of the outbox.
     pub(super) fn check(&self, report: &Report, table: &str) -> Result<()> {
-        let Self { line, output } = self;
-        let json = serde_json::from_str(&output.stdout).unwrap_or(Value::Null);
+        let (Self { line, output, .. }, json) = (self, self.json());
         ensure!(
             output.code == Some(i32::from(report.fails)),
             "postrider {line} must {}, but has {output}",
@@ -192,7 +231,43 @@ impl Finished {
         if let Some(word) = report.warning {
             ensure!(output.stderr.contains(word), "postrider {line} must mention {word:?}, but has {output}");
         }
+        self.check_unread(report)?;
+        self.check_preview(report, table)
+    }
+
+    /// Checks that the preview has announced what the command then did.
+    fn check_preview(&self, report: &Report, table: &str) -> Result<()> {
+        let Some(preview) = &self.preview else { return Ok(()) };
+        let (announced, done) = (preview.json(), self.json());
+        // The model leaves this count open if the relay may notice a cancellation between the two commands.
+        let is_open = |pointer: &str| {
+            pointer == "/discarded" && report.counts.iter().all(|(known, _)| *known != pointer)
+        };
+        for pointer in PREVIEWED.into_iter().filter(|pointer| !is_open(pointer)) {
+            let pointer = pointer.replace("outbox", table);
+            ensure!(
+                announced.pointer(&pointer) == done.pointer(&pointer),
+                "{pointer} differs: {preview}\n{self}"
+            );
+        }
+        preview.check_unread(report)
+    }
+
+    fn check_unread(&self, report: &Report) -> Result<()> {
+        let Some(expected @ Unread { least, most, has_hidden }) = report.unread else { return Ok(()) };
+        let json = self.json();
+        let unread = usize::try_from(json["unread"].as_u64().unwrap_or(0))?;
+        let agrees = if json["may_be_more"] == true {
+            (least..=most).contains(&unread)
+        } else {
+            unread == least && !has_hidden
+        };
+        ensure!(agrees, "the unread events must be reported as {expected:?}, but {self}");
         Ok(())
+    }
+
+    fn json(&self) -> Value {
+        serde_json::from_str(&self.output.stdout).unwrap_or(Value::Null)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::refusal::{Accepted, Refusal, determined, possible};
 use super::relay::Destination;
-use super::{Event, EventId, Item, Model, Process, Relay, Wait};
+use super::{Event, EventId, Item, Model, Process, Relay, Unread, Wait};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Feature, RelayName, Replay, Request, Selector};
 
@@ -54,6 +54,9 @@ impl Model {
             }
         }
         if command == Command::Discard && matches!(selector, Selector::All | Selector::Aggregate(_)) {
+            let keys: BTreeSet<_> = selected.iter().filter_map(|&at| relay.items[at].key).collect();
+            let followers = relay.items.iter().filter(|item| item.key.is_some_and(|key| keys.contains(&key)));
+            self.report.unread = Some(Unread::of(followers, &[State::Unread], &self.events));
             relay.discard_followers(&self.setup, &selected)?;
         }
         let before = relay.items.clone();
@@ -236,6 +239,13 @@ impl Model {
 
     pub(super) fn erase(&mut self, selector: Selector) -> Accepted {
         possible(self.is_selectable(selector))?;
+        let selected = self
+            .relays
+            .iter()
+            .flat_map(|relay| &relay.items)
+            .filter(|item| is_match(&self.events[&item.event], selector));
+        self.report.unread =
+            Some(Unread::of(selected, &[State::Unread, State::Outstanding, State::Missed], &self.events));
         let mut erased = BTreeSet::new();
         let mut rows = 0;
         for event in self.events.values_mut().filter(|event| is_match(event, selector)) {
