@@ -23,4 +23,5 @@ mod polling;
 mod quarantine;
 mod recovery;
 mod replication;
+mod services;
 mod support;

@@ -7,6 +7,7 @@ mod json;
 mod resend;
 mod selections;
 mod states;
+mod unread;
 mod versions;
 
 use anyhow::{Context as _, Result};

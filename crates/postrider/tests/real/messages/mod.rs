@@ -10,6 +10,7 @@ mod format;
 mod framework_tables;
 mod from_table;
 mod headers_exchange;
+mod local_times;
 mod payloads;
 mod preview;
 mod untrusted_rows;
