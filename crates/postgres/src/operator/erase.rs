@@ -32,12 +32,16 @@ const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
 
 /// The selected rows of the quarantine table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct StoredRows {
     /// Their number.
     pub rows: u64,
     /// How many of them were undelivered.
     pub undelivered: u64,
+    /// The distinct types of the undelivered events.
+    pub undelivered_types: Vec<String>,
+    /// The relays that have some of the rows, and whose tables are not recorded.
+    pub unknown_relays: Vec<String>,
 }
 
 /// Counts the rows that [`erase_stored`] would erase.
@@ -66,7 +70,8 @@ async fn select_stored(
     let is_unsettled = unsettled_rows(admin).await?;
     let statement = format!(
         "select count(*) filter (where not {IS_ERASED}) as rows, count(*) filter (where q.state not in {FINAL}) as undelivered,
-           now() as at, {action}
+           array_agg(distinct q.event_type) filter (where q.state not in {FINAL} and q.event_type is not null) as types,
+           array_agg(distinct q.slot) as slots, now() as at, {action}
          from postrider.quarantine q where (not {IS_ERASED} or {is_unsettled}) and {} and q.slot <> all ({})",
         filter.stored_condition(),
         text_array(&scope.others)
@@ -74,7 +79,13 @@ async fn select_stored(
     let result = commit_separately(admin, || query(admin, &statement, &[])).await;
     let row = &result.map_err(|error| with_operator_grants(admin, error))?[0];
     let [rows, undelivered] = ["rows", "undelivered"].map(|column| row.get::<_, i64>(column).cast_unsigned());
-    Ok((StoredRows { rows, undelivered }, Withdrawal { at: row.get("at") }))
+    let [undelivered_types, mut unknown_relays] =
+        ["types", "slots"].map(|column| row.get::<_, Option<Vec<String>>>(column).unwrap_or_default());
+    unknown_relays.retain(|slot| !scope.knows_tables_of(slot));
+    Ok((
+        StoredRows { rows, undelivered, undelivered_types, unknown_relays },
+        Withdrawal { at: row.get("at") },
+    ))
 }
 
 /// An SQL condition that the relay has not reported the result of the last decision about the row `q`.

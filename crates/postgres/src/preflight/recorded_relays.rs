@@ -96,7 +96,12 @@ impl RecordedRelays {
         self.relays.iter().filter(|relay| !relay.listed.is_empty())
     }
 
-    fn compare(&self, target: &RelayTarget, intent: Intent) -> Result<Vec<FatalProblem>, FatalProblem> {
+    /// See [`check_configuration`].
+    pub(crate) fn compare(
+        &self,
+        target: &RelayTarget,
+        intent: Intent,
+    ) -> Result<Vec<FatalProblem>, FatalProblem> {
         let Some(relay) = self.relays.iter().find(|relay| relay.slot == target.slot()) else {
             return Ok(Vec::from_iter((!self.relays.is_empty()).then(|| self.unknown_slot(target, intent))));
         };

@@ -18,7 +18,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Serializes concurrent runs, because `if not exists` does not see another transaction's objects. The files in `sql/`
 /// take the same lock.
-const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider init', 0))";
+pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('postrider init', 0))";
 
 /// The `lock_timeout` of each attempt, as in the files in `sql/`. The application's statements queue behind a lock request,
 /// so a wait ends before the default `deadlock_timeout` can cancel one of them. The last is long enough for autovacuum

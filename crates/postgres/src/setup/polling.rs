@@ -12,6 +12,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::{Mode, table_array};
 use crate::preflight::inspect::Inspection;
+use crate::preflight::recorded_relays::{Intent, RecordedRelays};
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::wal::progress::Progress;
@@ -95,6 +96,11 @@ async fn capture(
     backfill: Option<&Backfill>,
 ) -> Result<(), Error> {
     let work = || async move {
+        if step.is_some_and(|step| !step.present) {
+            // Another service may be setting up a relay of the same name at this moment.
+            admin.batch("lock the set-up", Operation::Create, apply::LOCK).await?;
+            RecordedRelays::read(admin, target).await?.compare(target, Intent::SetUp)?;
+        }
         if backfill.is_some() {
             lock_relay_row(admin, target).await?;
         }

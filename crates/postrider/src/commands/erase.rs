@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::internal::operator::erase::{self, EventName, Scope, SelectedRows, SelectedTimers};
+use postrider_postgres::internal::operator::erase::{
+    self, EventName, Scope, SelectedRows, SelectedTimers, StoredRows,
+};
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{EventFilter, operator, preflight};
 use postrider_postgres::{Admin, Error, Reason, RelayTarget};
@@ -51,9 +53,20 @@ struct ResultJson {
 
 impl ResultJson {
     /// Describes the rows that were counted or erased. A role without privileges on the timers can erase everything else.
-    fn of(selected: SelectedRows, stored: u64, timers: Result<u64, Error>) -> Result<Self, Error> {
+    fn of(selected: SelectedRows, stored: &StoredRows, timers: Result<u64, Error>) -> Result<Self, Error> {
         let mut rows = selected.counts;
-        rows.insert(QUARANTINE.to_owned(), stored);
+        rows.insert(QUARANTINE.to_owned(), stored.rows);
+        for relay in &stored.unknown_relays {
+            notice(&format!(
+                "the stored events of the relay {relay} are included, because its tables are not recorded"
+            ));
+        }
+        if !stored.undelivered_types.is_empty() {
+            notice(&format!(
+                "the undelivered stored events have these types: {}",
+                escape(&stored.undelivered_types.join(", "))
+            ));
+        }
         match timers {
             Err(Error::Stop(problem)) if problem.reason == Reason::Rights => {
                 notice(&format!(
@@ -91,7 +104,7 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
         rows.count(&admin).await?;
         let stored = erase::count_stored(&admin, &scope, &filter).await?;
         let timers = SelectedTimers::new(&admin, &target, &filter, &rows).await?.count(&admin).await;
-        ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, stored.rows, timers)? }
+        ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, &stored, timers)? }
     };
     result.other_relays = scope.others;
     if args.output.json {
@@ -99,7 +112,7 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
     } else {
         print_counts(&result)?;
     }
-    if result.unread.events > 0 {
+    if result.unread.events + result.discarded > 0 {
         notice(
             "if consumers need one of the unsent events, such as the announcement of a deletion, emit it again after the erasure",
         );
@@ -150,7 +163,7 @@ async fn erase_events(
     // A timer that is set after the next step stays pending, and must keep its record.
     let timers = SelectedTimers::new(admin, target, filter, &rows).await?;
     let (stored, withdrawal) = erase::erase_stored(admin, scope, filter).await?;
-    let counts = ResultJson::of(rows, stored.rows, timers.erase(admin).await)?;
+    let counts = ResultJson::of(rows, &stored, timers.erase(admin).await)?;
     let mut result = ResultJson { erased: true, is_outdated: !behind.is_empty(), behind, ..counts };
 
     let deadline = Instant::now() + wait;

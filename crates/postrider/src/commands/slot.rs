@@ -278,7 +278,12 @@ async fn advance(
     named.position = to;
     let slot = change(admin, &mut named, Policy::Advance, yes).await?;
     let name = &slot.name;
-    let unread = if yes { UnreadJson::default() } else { preview_unread(config, admin, &slot).await? };
+    // An outbox row does not show on which side of a position it was committed.
+    let unread = if yes || to != AdvanceTo::End {
+        UnreadJson::default()
+    } else {
+        preview_unread(config, admin, &slot).await?
+    };
     let from = or_dash(slot.confirmed_flush_lsn);
     let new_lsn = match named.position {
         AdvanceTo::Lsn(lsn) => Some(lsn),

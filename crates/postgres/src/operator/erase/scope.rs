@@ -4,9 +4,11 @@ use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::events::EventFilter;
 use crate::operator::spellings::canonical_uuid;
+use crate::operator::stored_events::stored_events;
 use crate::operator::unread::{Backlog, FIRST_WAIT};
 use crate::preflight::recorded_relays::{RecordedRelay, RecordedRelays};
 use crate::sql::quote::comma_list;
+use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 
 /// The recorded relays, divided by whether they read the configured tables.
@@ -30,8 +32,8 @@ impl Scope {
     }
 
     /// Fails if a relay would also drop unsent events of a table that the configuration does not list. A relay recognizes an
-    /// erased event by its aggregate or id, and not by its table. Returns a warning for each relay whose other tables cannot
-    /// be searched.
+    /// erased event by its aggregate or id, and not by its table. Returns a warning for each relay that may have such events
+    /// without an outbox row.
     pub async fn check_unlisted_tables(
         &self,
         admin: &Admin,
@@ -48,18 +50,29 @@ impl Scope {
                 relay.slot,
                 comma_list(&relay.unlisted)
             );
-            match backlog(admin, other).await.count_unsent(admin, filter).await {
-                Ok(0) => {}
-                Ok(events) => {
-                    let why = format!(
-                        "nothing was erased, because unsent events outside outbox.table match ({events}); list all tables in \
-                         that setting to erase those too, select the events with --id, or wait until they are sent"
-                    );
-                    return Err(FatalProblem::new(Reason::NoTable, what, why).into());
-                }
-                Err(error) => warnings
-                    .push(format!("{what}; outbox.table omits them, and they were not counted: {error}")),
+            let backlog = backlog(admin, other).await;
+            let is_unsent = format!("q.state not in {FINAL} and {}", filter.stored_condition());
+            if backlog.is_caught_up() && stored_events(admin, &relay.slot, &is_unsent, 1).await?.is_empty() {
+                continue;
             }
+            let (cause, fixes) = match backlog.count_unsent(admin, filter).await {
+                Ok(0) => {
+                    warnings.push(format!(
+                        "{what}; no unsent row matches there, but an event whose row was deleted may"
+                    ));
+                    continue;
+                }
+                Ok(events) => (format!("unsent events outside outbox.table match ({events})"), Vec::new()),
+                Err(error) => {
+                    let (error, fixes) = error.description_and_fix();
+                    (format!("the tables outside outbox.table could not be searched ({error})"), fixes)
+                }
+            };
+            let why = format!(
+                "nothing was erased, because {cause}; list all tables in that setting to erase from each, select the events \
+                 by their UUIDs, or wait until they are sent"
+            );
+            return Err(FatalProblem::new(Reason::NoTable, what, why).fixes(fixes).into());
         }
         Ok(warnings)
     }
@@ -73,6 +86,11 @@ impl Scope {
                 .push(backlog(admin, target.for_relay(slot, publication.as_deref(), tables.to_vec())).await);
         }
         backlogs
+    }
+
+    /// Whether the database records which tables this relay reads.
+    pub(super) fn knows_tables_of(&self, slot: &str) -> bool {
+        self.relays.iter().any(|relay| relay.slot == slot && relay.has_tables)
     }
 
     pub(super) fn slots(&self) -> Vec<String> {

@@ -12,8 +12,8 @@ relays as materialized (
       and (j #>> '{coverage,home}' = r.tableoid::text) is not false as has_valid_oids
   from postrider.relay r cross join to_jsonb(r) j left join pg_publication p on p.pubname = r.publication),
 sources (slot, recorded_name, relation, is_read) as (
-  select r.slot, e.value ->> 'table', coalesce((
-      select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace
+  select r.slot, e.value ->> 'table', coalesce((select c.oid from configured c where r.has_valid_oids and c.oid = e.key::oid limit 1), (
+      select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace and c.relkind in ('r', 'p')
       where n.nspname = (parse_ident(e.value ->> 'table'))[1]::name and c.relname = (parse_ident(e.value ->> 'table'))[2]::name),
     case when r.has_valid_oids then e.key::oid end), not r.polls
   from relays r, jsonb_each(r.relations) e where e.value ->> 'root' = e.key
@@ -31,10 +31,18 @@ sources (slot, recorded_name, relation, is_read) as (
 tables as materialized (
   select s.*, (select oid::regclass::text from pg_class where oid = s.relation) as name,
     array(select relid::oid from pg_partition_ancestors(s.relation)) as ancestors
-  from sources s where (s.relation = to_regclass('postrider.command')) is not true)
+  from sources s where (s.relation = to_regclass('postrider.command')) is not true),
+-- A relay that reads a parent of a configured table also reads the other partitions below that parent.
+siblings as materialized (
+  select distinct t.slot, i.inhrelid::regclass::text as name
+  from tables t join configured c on t.relation = any (c.ancestors) and t.relation <> c.oid
+  join pg_inherits i on i.inhparent = any (c.ancestors[2:array_position(c.ancestors, t.relation)])
+  where not exists (select from configured o
+    where i.inhrelid = any (o.ancestors) or o.oid <> c.oid and o.oid = any (c.ancestors)))
 select r.slot, r.publication, count(t.slot) > 0 as has_tables,
   coalesce(array_agg(distinct c.name) filter (where c.name is not null), '{}') as listed,
-  coalesce(array_agg(distinct t.name) filter (where c.name is null and t.is_read and t.name is not null), '{}') as unlisted,
+  coalesce(array_agg(distinct t.name) filter (where c.name is null and t.is_read and t.name is not null), '{}')
+    || array(select s.name from siblings s where s.slot = r.slot order by 1) as unlisted,
   exists (select from pg_publication_rel m join configured c on c.oid = m.prrelid where m.prpubid = r.publication_oid)
     as publishes_configured,
   exists (select from configured where oid is not null) as configured_exists

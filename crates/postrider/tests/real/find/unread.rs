@@ -35,6 +35,7 @@ async fn an_erasure_names_an_unsent_event_and_removes_the_hashes_of_timers() -> 
         assert!(stderr.contains("there may be more"), "{stderr}");
     }
     assert_eq!(env.text("select count(*)::text from postrider.timer join hashes using (key)").await?, "1");
+    assert_eq!(env.text("select count(*)::text from postrider.cancellation").await?, "2");
     let again = emit(&env, "ada", "deleted", "").await?;
     let mut relay = env.start_relay().await?;
     assert_eq!(env.next_message().await?.message_id(), again);

@@ -62,8 +62,10 @@ async fn run_every_command(source: Source, other_source: Source) -> Result<()> {
         expect_notice(&mistaken, line, 0, "which outbox.table does not list").await?;
         expect_notice(&ours.admin, line, 0, "has no relay of that name").await?;
     }
-    let renamed = theirs.operator().set("postgres.publication", "other");
-    expect_notice(&renamed, "status", 0, "postgres.publication is other").await?;
+    if source == Source::Wal {
+        let renamed = theirs.operator().set("postgres.publication", "other");
+        expect_notice(&renamed, "status", 0, "postgres.publication is other").await?;
+    }
     assert_eq!(theirs.state().await?, before);
 
     assert!(ours.init(source).await?.contains("an additional relay"));
@@ -133,9 +135,40 @@ async fn an_outbox_can_move_to_a_new_table() -> Result<()> {
         // The relay still reads both tables, and would drop the customer's events in each.
         expect_notice(&service.admin, "erase --aggregate customer/42 --yes", 1, "outside outbox.table")
             .await?;
+        env.execute(&format!(
+            "revoke all on earlier from {0}; grant select, delete on later to {0}",
+            service.name
+        ))
+        .await?;
+        expect_notice(&service.operator(), "erase --aggregate customer/42 --yes", 1, "could not be searched")
+            .await?;
         expect(&service.admin, "erase --aggregate customer/9 --yes", 0).await?;
         service.catch_up().await?;
         assert_eq!(service.received().await?, ["earlier 1", "earlier 4", "later 6"]);
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn only_one_of_two_concurrent_services_gets_a_name() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("two inits").await?).await?;
+    let (first, second) = (Service::new(&env, "one").await?, Service::new(&env, "two").await?);
+    let (second, line) = (second.admin.set("postgres.slot", &first.name), "init --source polling");
+    let (one, two) = tokio::try_join!(command(&first.admin, line), command(&second, line))?;
+    assert_ne!(one.code == Some(0), two.code == Some(0), "{one}\n{two}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_table_is_recognized_as_a_partition_and_after_a_rename() -> Result<()> {
+    let tables = "create table events (id bigint, aggregate_type text, aggregate_id text, event_type text, payload json)
+          partition by list (event_type);
+        create table a partition of events for values in ('a'); create table b partition of events for values in ('b')";
+    let env = TestEnv::with_tables("tenant partitions", tables, &[("outbox.table", "events")]).await?;
+    env.execute("insert into events values (1, 'customer', '42', 'a'), (2, 'customer', '42', 'b')").await?;
+    let (with_table, erase) =
+        (|name: &str| env.admin.clone().set("outbox.table", name), "erase --aggregate customer/42 --yes");
+    expect_notice(&with_table("a"), erase, 1, "also reads public.b,").await?;
+    env.execute("alter table events rename to renamed; create view events as table renamed").await?;
+    expect_notice(&with_table("renamed"), erase, 0, "erased 2 rows").await
 }
