@@ -140,12 +140,8 @@ async fn excesses(
                     // A look-up in a larger index can take one more buffer.
                     Cost { statements: before.statements * 10, buffers: before.buffers * 15 }
                 }
-                // The standard outbox is one more table, so their number grows by less than ten times.
-                Tenants => {
-                    let tenants = i64::from(dimension.base());
-                    let linear = |cost: i64| cost * (tenants * 10 + 1) / (tenants + 1);
-                    Cost { statements: linear(before.statements), buffers: linear(before.buffers) }
-                }
+                // With the standard outbox, there are 8.5 times as many tables. The rest allows for deeper catalog indexes.
+                Tenants => Cost { statements: before.statements * 9, buffers: before.buffers * 10 },
                 // A partition adds its catalog entries, but no statement, and nothing for each stored record.
                 Partitions => {
                     Cost { buffers: before.buffers + i64::from(dimension.base()) * 9 * 400, ..before }
