@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::{Addresses, Postgres, PostgresOptions, Scope};
 
 use super::scenario::{self, wait_states};
-use super::{RECORDED_NAME, expect_entries, releases, releases_with, waiting};
+use super::{RECORDED_NAME, deferred, expect_entries, releases, releases_with, waiting};
 use crate::support::{TestEnv, expect};
 
 /// Columns, indexes, function definitions and privileges of the schema.
@@ -67,15 +67,14 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
 }
 
 /// Loads a release's WAL database. A dump contains no slot, so this creates one after the recorded positions and
-/// points the relay's row at this cluster.
+/// points the relay's row and its erasures at this cluster.
 async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
     let env = load(server, release, "database.dump").await?;
     let name = env.name();
-    while env
-        .text("select (max(greatest(commit_lsn, command_lsn)) >= pg_current_wal_lsn())::text from postrider.quarantine")
-        .await?
-        == "true"
-    {
+    let is_behind = "select (pg_current_wal_lsn() <= greatest(
+        (select max(greatest(commit_lsn, command_lsn)) from postrider.quarantine),
+        (select max((argument #>> '{erasure,before}')::pg_lsn) from postrider.command)))::text";
+    while env.text(is_behind).await? == "true" {
         env.execute("select pg_current_xact_id(), pg_switch_wal()").await?;
     }
     env.execute(&format!("select pg_create_logical_replication_slot('{name}', 'pgoutput')")).await?;
@@ -83,6 +82,8 @@ async fn restore(server: &Postgres, release: &Path) -> Result<TestEnv> {
         "update postrider.relay set publication_oid = p.oid, system_identifier = c.system_identifier,
              watermark = s.confirmed_flush_lsn
          from pg_publication p, pg_control_system() c, pg_replication_slots s where s.slot_name = slot;
+         update postrider.command set argument = jsonb_set(argument, '{erasure,cluster}', to_jsonb(c.system_identifier::text))
+         from pg_control_system() c where argument ? 'erasure';
          do $$ begin update postrider.relay set confirmed_xid = pg_current_xact_id();
          exception when undefined_column then null; end $$",
     )
@@ -156,12 +157,18 @@ async fn expect_gap_detection(env: &TestEnv) -> Result<()> {
 #[tokio::test]
 async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
     let (server, fresh) = fresh_installation().await?;
+    let mut with_deferred = 0;
     for release in releases()? {
         for upgrade_first in [false, true] {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = restore(&server, &release).await?;
+            let has_deferred = deferred::is_supported(&env).await?;
             if upgrade_first {
                 upgrade(&env).await?;
+            }
+            if has_deferred {
+                deferred::expect_completion(&env).await?;
+                with_deferred += 1;
             }
             let mut relay = env.start_relay().await?;
             complete_stored_work(&env).await.with_context(|| relay.log_text())?;
@@ -173,6 +180,7 @@ async fn stored_data_is_completed_before_and_after_init() -> Result<()> {
             expect_gap_detection(&env).await?;
         }
     }
+    ensure!(with_deferred >= 2, "no release was recorded with deferred messages");
     Ok(())
 }
 
@@ -215,7 +223,7 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
 #[tokio::test]
 async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() -> Result<()> {
     let (server, _) = fresh_installation().await?;
-    let mut with_timers = 0;
+    let (mut with_timers, mut with_erasure) = (0, 0);
     // Every release that can schedule events can also poll.
     for release in releases_with("polling.dump")? {
         for (polling, upgrade_first) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -232,10 +240,12 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
                 expect(&env.admin, "init", 0).await?;
             }
             with_timers += u32::from(waiting::is_recorded(&env, "timer").await?);
+            with_erasure += u32::from(waiting::erasure::is_recorded(&env).await?);
             waiting::expect_completion(&env).await?;
         }
     }
     ensure!(with_timers >= 4, "no release was recorded with timers");
+    ensure!(with_erasure >= 4, "no release was recorded with an erasure");
     Ok(())
 }
 

@@ -3,8 +3,10 @@
 //! Each folder in `tests/releases` was recorded from one release's binary: its public interface, its example
 //! configuration, and a dump of the database that [`scenario`] left behind. Releases that can poll also have
 //! a polling database and the values of their Helm chart. The dumps of releases that can schedule events also hold
-//! the events of [`waiting`], and since 0.3.0 timers. `docs/development.md` explains how to record another.
+//! the events of [`waiting`], since 0.3.0 timers, and since 0.4.0 an erasure and [`deferred`] messages.
+//! `docs/development.md` explains how to record another.
 
+mod deferred;
 mod extended;
 mod interface;
 mod record;

@@ -5,7 +5,7 @@ use testenv::consumer::{Message, Properties, Queue, QueueKind, publish};
 use testenv::eventually;
 
 use super::interface::Interface;
-use super::waiting;
+use super::{deferred, waiting};
 use crate::support::{LIMIT, TestEnv};
 
 const INBOX_ROWS: &str = "
@@ -139,6 +139,7 @@ async fn use_inbox(env: &TestEnv, interface: &mut Interface) -> Result<()> {
     env.admin.expect(&["inbox", "retry", "--consumer", "worker", "--id", "received"]).await?;
     interface.add_output(&env.admin, "inbox list", "").await?;
     interface.add_output(&env.admin, "inbox show", "--consumer worker --id failed").await?;
+    deferred::leave(env, interface).await?;
 
     let parking =
         Queue::declare(env.queue.url(), &env.scope.named("parked"), QueueKind::Classic, &[]).await?;

@@ -2,6 +2,7 @@
 //!
 //! They have the aggregate type `waiting` and a queue of their own, so that they do not disturb the rest of the scenario.
 
+pub(super) mod erasure;
 mod timers;
 
 use anyhow::{Result, ensure};
@@ -33,7 +34,7 @@ pub(super) fn route(env: &TestEnv) -> String {
     )
 }
 
-/// Leaves the [`timers`], and the events of these aggregates in the quarantine table:
+/// Leaves the [`timers`], the [`erasure`], and the events of these aggregates in the quarantine table:
 ///
 /// - `spilled` was rejected by a full queue.
 /// - `overdue` becomes due soon after the recording, and `pending` only in the year 2200.
@@ -68,8 +69,15 @@ pub(super) async fn leave(env: &TestEnv, interface: &mut Interface) -> Result<()
     );
     wait_states(env, "waiting", &states).await?;
     timers::leave(env).await?;
+    let can_erase = erasure::is_supported(env).await?;
+    if can_erase {
+        erasure::store_event(env).await?;
+    }
     interface.add_json("scheduled list", &env.admin.expect(&["scheduled", "list", "--json"]).await?)?;
     relay.terminate(LIMIT).await?;
+    if can_erase {
+        erasure::leave(env, interface).await?;
+    }
     env.execute(&cancel("withdrawn")).await?;
     wait_states(env, "waiting", &states).await?;
     queue.delete().await
@@ -80,7 +88,7 @@ pub(super) async fn is_recorded(env: &TestEnv, aggregate_type: &str) -> Result<b
     Ok(!states(env, aggregate_type).await?.is_empty())
 }
 
-/// Runs a relay, which must send the spilled events in order and each scheduled event that is not cancelled.
+/// Runs a relay, which must send the spilled events in order and each scheduled event that is not cancelled or erased.
 pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     // This changes nothing unless the clock is behind that of the recording.
     env.execute(
@@ -89,6 +97,7 @@ pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     )
     .await?;
     let has_timers = is_recorded(env, "timer").await?;
+    let has_erasure = erasure::is_recorded(env).await?;
     let queue = declare_queue(env, &[]).await?;
     let mut relay = env.start_relay().await?;
     wait_states(env, "waiting", "cancelled cancelled 1, pending scheduled 1, withdrawn cancelled 1").await?;
@@ -100,6 +109,9 @@ pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
     if has_timers {
         timers::wait_sent(env).await?;
     }
+    if has_erasure {
+        erasure::emit_later_event(env).await?;
+    }
     relay.expect_drain().await?;
 
     let mut bodies = Vec::new();
@@ -110,6 +122,9 @@ pub(super) async fn expect_completion(env: &TestEnv) -> Result<()> {
         ensure!(*message.body == *body.as_bytes(), "{message:?} is not {body}");
         ensure!(message.text("tenant") == Some("a"), "{message:?} has lost its header");
         bodies.push(body);
+    }
+    if has_erasure {
+        assert_eq!(bodies.pop().as_deref(), Some(erasure::LATER_BODY));
     }
     let (mut fired, bodies): (Vec<_>, Vec<_>) = bodies.into_iter().partition(|body| body.starts_with('['));
     fired.sort();
