@@ -11,7 +11,7 @@ pub(crate) struct Primary {
     pub(crate) system_identifier: i64,
     pub(crate) timeline: i32,
     /// Distinguishes two servers on the same timeline from one server with two addresses.
-    started: String,
+    pub(crate) started: String,
 }
 
 impl Primary {

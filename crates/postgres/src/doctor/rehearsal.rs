@@ -75,7 +75,10 @@ pub async fn rehearse_delivery(
     // A running relay has its connections already, and must not lose the spare ones to `doctor`.
     if !is_relay_active {
         // Both sources have one for their checks and one for the quarantine. Polling has two in place of the stream.
-        let needed = if source == Source::Wal { 3 } else { 4 } + workload.feature_connections;
+        // With synchronous replication, the stream needs another one to see which commits are visible.
+        let needed =
+            if source == Source::Wal { 3 + usize::from(inspection.standbys.has_synchronous()) } else { 4 }
+                + workload.feature_connections;
         results.push(open_connections(admin, needed).await.map(|finding| connections = finding));
     }
     Ok(Rehearsal { failures: results.into_iter().filter_map(Result::err).collect(), connections })

@@ -128,7 +128,8 @@ impl ServerFacts {
         if self.standby_slots.is_empty() && self.synchronous_standby_names.is_empty() {
             return Vec::new();
         }
-        let waits = self.synchronized_standby_slots.as_deref().is_some_and(|slots| !slots.is_empty());
+        let waits = inspection.standbys.has_synchronous()
+            || self.synchronized_standby_slots.as_deref().is_some_and(|slots| !slots.is_empty());
         let ahead = (!waits).then(|| self.ahead(version));
         let failover = inspection.slot.as_ref().and_then(|slot| slot.failover);
         let behind = (failover == Some(false)).then(|| not_synchronized(target, inspection));
@@ -140,8 +141,8 @@ impl ServerFacts {
             "an event can be published whose commit a failover then loses; list the slots of all \
              standbys that may be promoted, and the relay waits until each has received a commit"
         } else {
-            "an event can be published whose commit a failover then loses; PostgreSQL 17 can prevent it \
-             (synchronized_standby_slots)"
+            "an event can be published whose commit a failover then loses; synchronous replication prevents it, \
+             and so does synchronized_standby_slots from PostgreSQL 17 on"
         };
         let fixes = if version >= 17 && !self.standby_slots.is_empty() {
             self.set("synchronized_standby_slots", &format!("'{}'", self.standby_slots.join(", ")))

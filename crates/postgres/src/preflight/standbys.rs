@@ -64,6 +64,11 @@ impl StandbyFacts {
         Some(self.required_slots.iter().find(|slot| slot.received < Some(lsn))?.describe("lags behind"))
     }
 
+    /// Whether commits can wait for a synchronous standby.
+    pub(crate) fn has_synchronous(&self) -> bool {
+        !self.synchronous_names.is_empty()
+    }
+
     /// Describes the problem if `synchronous_standby_names` matches the relay's connection.
     pub fn relay_is_synchronous(&self) -> Option<String> {
         let (_, names) = parse_names(&self.synchronous_names);

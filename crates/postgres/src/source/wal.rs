@@ -6,3 +6,4 @@ pub(crate) mod progress;
 pub(crate) mod receiver;
 pub(crate) mod slot_stream;
 pub(crate) mod unsendable;
+mod visibility;

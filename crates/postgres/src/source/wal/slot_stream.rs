@@ -14,8 +14,10 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
+use crate::preflight::standbys::StandbyFacts;
 use crate::preflight::{self, relay_row};
 use crate::source::wal::receiver::{OpenTransaction, Received, Receiver, StreamWatchdog};
+use crate::source::wal::visibility::CommitWatcher;
 use crate::source::wal::{acknowledged, unsendable};
 use crate::sql::checkpoint::Checkpoint;
 use crate::sql::quote::{double_quoted, literal, quoted};
@@ -25,6 +27,9 @@ use crate::sql::target::RelayTarget;
 const SLOT_POLL: Duration = Duration::from_millis(20);
 
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
+///
+/// With synchronous replication, the stream pauses before the first change of a transaction until other sessions can see
+/// that transaction. It keeps sending status updates meanwhile.
 pub struct SlotStream {
     pub(crate) receiver: Receiver,
     admin: Admin,
@@ -32,6 +37,10 @@ pub struct SlotStream {
     walsender_pid: i32,
     /// The transaction being received.
     open: Option<OpenTransaction>,
+    /// Present while the server uses synchronous replication.
+    commits: Option<CommitWatcher>,
+    /// The next message, if its transaction was not visible when it arrived. Nothing overtakes it, not even a keepalive.
+    held: Option<Received>,
     /// The error that ended the session, which [`Self::next`] classifies.
     ended: Option<WireError>,
     watchdog: StreamWatchdog,
@@ -100,12 +109,14 @@ impl SlotStream {
         let statement = relay_row::opened(admin, &inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         preflight::record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
-        let stream = SlotStream {
+        let mut stream = SlotStream {
             receiver,
             admin: admin.clone(),
             target: target.clone(),
             walsender_pid,
             open: None,
+            commits: None,
+            held: None,
             ended: None,
             last_commit: None,
             last_event: None,
@@ -113,6 +124,7 @@ impl SlotStream {
             watchdog: StreamWatchdog::new(server_limit),
             coverage: inspection.coverage,
         };
+        stream.watch_commits(&inspection.standbys);
         if let Some(start) = start {
             tracing::info!("resuming at {start}, because the slot is behind what was delivered");
             timeout(QUERY_TIMEOUT, stream.move_slot_to(start)).await.unwrap_or(Ok(()))?;
@@ -155,19 +167,62 @@ impl SlotStream {
 
     /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
-        if self.ended.is_none() {
+        while self.ended.is_none() {
+            if let Some(frame) = self.release_held().await {
+                return Ok(frame);
+            }
             let mut listening = self.watchdog.listen();
             match self.receiver.next().await {
                 Ok(received) => {
                     listening.on_message();
                     drop(listening);
-                    return Ok(self.track(received));
+                    if let Some(frame) = self.pass_or_hold(received) {
+                        return Ok(frame);
+                    }
                 }
                 Err(error) => self.ended = Some(error),
             }
         }
         let ended = self.ended.as_ref().expect("the session has ended");
         Err(classify_error(&self.admin, &self.target, ended, self.open).await)
+    }
+
+    /// Returns the message's frame, unless it is part of a transaction that is not known to be visible.
+    ///
+    /// `Begin` and `Commit` are never held, because version 14 sends them for the transactions of all other tables too.
+    fn pass_or_hold(&mut self, received: Received) -> Option<Frame> {
+        if let (Some(commits), Some(transaction)) = (&self.commits, self.open)
+            && matches!(received.frame, Frame::Change(_) | Frame::Message { transactional: true, .. })
+            && !commits.is_visible(transaction)
+        {
+            self.held = Some(received);
+            return None;
+        }
+        Some(self.track(received))
+    }
+
+    /// If a message is held, returns its frame once its transaction is visible. Cancel safe.
+    async fn release_held(&mut self) -> Option<Frame> {
+        if let (Some(_), Some(commits), Some(transaction)) = (&self.held, &mut self.commits, self.open) {
+            commits.wait_until_visible(transaction).await;
+        }
+        self.held.take().map(|received| self.track(received))
+    }
+
+    /// Starts or stops waiting for commits to become visible.
+    fn watch_commits(&mut self, standbys: &StandbyFacts) {
+        if standbys.has_synchronous() && self.commits.is_none() {
+            tracing::info!("synchronous replication is on, so events wait until their commit is visible");
+            self.commits = Some(CommitWatcher::spawn(&self.admin));
+        } else if !standbys.has_synchronous() && self.commits.take().is_some() {
+            tracing::info!("synchronous replication is off, so events are published at once");
+        }
+    }
+
+    /// Says why the stream has been unable to pass on a commit for longer than `limit`, if that is the case.
+    #[doc(hidden)]
+    pub fn describe_held_commit(&self, limit: Duration) -> Option<String> {
+        self.commits.as_ref()?.describe_stall(limit)
     }
 
     /// Notes which transaction is being received.
@@ -218,8 +273,11 @@ impl SlotStream {
     /// [`Self::next`] returns the error. It does not update the watchdog, which saves reading the clock for
     /// every frame.
     pub fn try_next(&mut self) -> Option<Frame> {
+        if self.held.is_some() {
+            return None;
+        }
         match self.receiver.try_next()? {
-            Ok(received) => Some(self.track(received)),
+            Ok(received) => self.pass_or_hold(received),
             Err(error) => {
                 self.ended = Some(error);
                 None
@@ -232,10 +290,13 @@ impl SlotStream {
         self.receiver.acknowledge(watermark.lsn());
     }
 
-    /// Adapts the status updates to `synchronous_standby_names`. Call it after each check, with `None` if that has failed.
+    /// Adapts the session to `synchronous_standby_names`. Call it after each check, with `None` if that has failed.
     #[doc(hidden)]
-    pub fn on_checked(&self, inspection: Option<&Inspection>) {
+    pub fn on_checked(&mut self, inspection: Option<&Inspection>) {
         self.receiver.set_in_quorum(inspection.is_some_and(|found| found.standbys.relay_is_in_quorum()));
+        if let Some(inspection) = inspection {
+            self.watch_commits(&inspection.standbys);
+        }
     }
 
     /// Whether an insert or a logical message has arrived that a restart at `position` would read again.

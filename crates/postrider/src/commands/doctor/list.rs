@@ -195,8 +195,8 @@ findings! {
     "The role cannot see the age of other roles' transactions."
     "`grant pg_read_all_stats`"
 47 AheadOfStandbys "ahead_of_standbys" "warning" [FindingCode::AheadOfStandbys]
-    "The slot does not wait for the standbys, so the relay can publish an event that a failover then loses."
-    "`alter system set synchronized_standby_slots` (PostgreSQL 17)"
+    "Neither commits nor the slot wait for the standbys, so the relay can publish an event that a failover then loses."
+    "`alter system set synchronized_standby_slots` (PostgreSQL 17), or synchronous replication"
 48 NotOnStandbys "no_failover_slot" "warning" [FindingCode::NotOnStandbys]
     "The slot is not synchronised to the standbys (PostgreSQL 17 and later)."
     "`ALTER_REPLICATION_SLOT … (FAILOVER true)`"

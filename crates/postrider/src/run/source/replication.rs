@@ -230,6 +230,12 @@ impl Replication {
         (self.admin, self.running_check, self.superseded) = (None, None, None);
     }
 
+    /// Describes a commit that has not become visible for too long.
+    fn held_commit(&self) -> Option<String> {
+        let State::Streaming(streaming) = &self.state else { return None };
+        streaming.stream.describe_held_commit(self.stalled_after)
+    }
+
     /// Describes the failure that has kept the relay from acknowledging for too long.
     fn frozen_slot(&self) -> Option<String> {
         let State::Streaming(streaming) = &self.state else { return None };
@@ -381,7 +387,9 @@ impl EventSource for Replication {
             State::Ending(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
             _ => Some((
                 NotReady::Stalled,
-                self.frozen_slot().or_else(|| self.stall.describe(self.stalled_after))?,
+                self.held_commit()
+                    .or_else(|| self.frozen_slot())
+                    .or_else(|| self.stall.describe(self.stalled_after))?,
             )),
         }
     }

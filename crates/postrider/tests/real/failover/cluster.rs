@@ -46,8 +46,12 @@ impl Cluster {
 
     /// Starts a stopped node as a standby that uses the physical slot `node<number>`.
     pub(super) async fn start_as_standby(&mut self, node: usize) -> Result<()> {
+        self.start_as_standby_of(node, self.nodes[self.primary].admin_url("postgres")).await
+    }
+
+    /// Like [`Self::start_as_standby`], but reaches the primary at the URL `upstream`.
+    pub(super) async fn start_as_standby_of(&mut self, node: usize, upstream: String) -> Result<()> {
         self.execute(&format!("select pg_create_physical_replication_slot('node{node}', true)")).await?;
-        let upstream = self.nodes[self.primary].admin_url("postgres");
         let standby = &mut self.nodes[node];
         standby.configure(&[("primary_conninfo", upstream), ("primary_slot_name", format!("node{node}"))])?;
         standby.write("data/standby.signal", "")?;

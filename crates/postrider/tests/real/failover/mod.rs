@@ -9,3 +9,4 @@ mod resume;
 mod standby_settings;
 mod synchronous;
 mod upgrade;
+mod visibility;

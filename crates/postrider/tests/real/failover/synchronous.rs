@@ -44,7 +44,7 @@ async fn expect_commits(cluster: &Cluster, relay: &mut Relay) -> Result<()> {
     timeout(LIMIT, commits).await.with_context(|| relay.log_text())?.map(drop)
 }
 
-async fn wait_detail(relay: &Relay, text: &str) -> Result<()> {
+pub(super) async fn wait_detail(relay: &Relay, text: &str) -> Result<()> {
     let is_named = async || Ok(relay.status().await?["detail"].to_string().contains(text).then_some(()));
     eventually(text, LIMIT, is_named).await.with_context(|| relay.log_text())
 }
@@ -61,7 +61,7 @@ async fn commits_flow_if_a_wildcard_matches_the_relay() -> Result<()> {
 }
 
 /// Waits until a commit that began after this call has waited for a standby, and returns its process.
-async fn next_waiter(cluster: &Cluster, relay: &Relay) -> Result<i32> {
+pub(super) async fn next_waiter(cluster: &Cluster, relay: &Relay) -> Result<i32> {
     let sql = cluster.sql(0).await?;
     let query =
         "select pid from pg_stat_activity where wait_event = 'SyncRep' and usename = 'postrider_relay'
@@ -74,6 +74,7 @@ async fn next_waiter(cluster: &Cluster, relay: &Relay) -> Result<i32> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_relay_confirms_no_commit_in_place_of_a_standby() -> Result<()> {
     let cluster = Cluster::single("no_standby", PostgresOptions::default()).await?;
+    cluster.execute("create table unpublished ()").await?;
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
     cluster.set(0, "synchronous_standby_names", "absent")?;
@@ -81,10 +82,13 @@ async fn the_relay_confirms_no_commit_in_place_of_a_standby() -> Result<()> {
     // The checkpointer puts the setting into effect.
     cluster.execute("checkpoint").await?;
     let sql = cluster.sql(0).await?;
-    let commit = sql.query_one(EVENT, &[&"{}"]);
+    // The relay reads past a waiting commit only if that has no event.
+    let commit = sql.batch_execute("insert into unpublished default values");
     let faults = async {
         cluster.wait_until(0, WAITING).await?;
         let end = cluster.wal_end().await?;
+        cluster.env.execute("set synchronous_commit = local").await?;
+        cluster.env.wait_message(&cluster.env.write_event().await?).await?;
         next_waiter(&cluster, &relay).await?;
         cluster.set(0, "synchronous_standby_names", "*")?;
         for signal in ["pg_cancel_backend", "pg_terminate_backend"] {

@@ -96,7 +96,7 @@ impl Replication {
         if let Ok(inspection) = &result.inspection {
             self.observe(inspection, result.is_busy);
         }
-        if let State::Streaming(streaming) = &self.state {
+        if let State::Streaming(streaming) = &mut self.state {
             streaming.stream.on_checked(result.inspection.as_deref().ok());
         }
         let acknowledged = self.acknowledged();
