@@ -94,7 +94,7 @@ pub struct FailoverArgs {
     /// Transactions per second
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rate: u32,
-    /// Use Patroni's strict synchronous mode, and check that no successful commit is lost
+    /// Use Patroni's strict synchronous mode, and check that no successful commit and no delivered event is lost
     #[arg(long)]
     pub synchronous: bool,
     /// Install missing packages without asking

@@ -75,8 +75,11 @@ async fn verify(fixture: &mut Fixture) -> Result<()> {
     }
     // A standby's copy of the slot lags behind the primary's, so acknowledged events may be sent again.
     let mut verdict = judge(&truth, &deliveries, &[Fault { arrived: 0, persisted: 0.into() }]);
-    // The slot streams a commit before any standby has it, so a killed primary can lose events that were published.
-    let lost_commits = std::mem::take(&mut verdict.ghosts).len();
+    let lost_commits = verdict.ghosts.len();
+    // Only with asynchronous replication may a killed primary lose events that were published.
+    if fixture.promised_commits().is_none() {
+        verdict.ghosts.clear();
+    }
     println!("{verdict}{lost_commits} delivered events did not survive a failover");
     verdict.expect_clean()
 }
