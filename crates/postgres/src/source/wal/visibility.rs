@@ -13,9 +13,10 @@ use postrider_relay::Lsn;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_postgres::Statement;
 use tokio_postgres::types::PgLsn;
 
-use crate::connect::admin::Admin;
+use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -128,7 +129,7 @@ impl Sampler {
                 logged_since = failing_since;
             }
             self.state.send_modify(|state| {
-                state.failure = Some((failing_since.unwrap_or_else(Instant::now), error))
+                state.failure = Some((failing_since.unwrap_or_else(Instant::now), error));
             });
             sleep_until(attempted_at + RECONNECT_INTERVAL).await;
         }
@@ -136,9 +137,16 @@ impl Sampler {
 
     async fn connect_and_sample(&mut self) -> Result<Infallible, Error> {
         let admin = Admin::connect(&self.server).await?;
+        // A pooler does not keep prepared statements.
+        let prepared = if admin.0.client.pooled {
+            None
+        } else {
+            let prepare = admin.0.client.raw.prepare(SNAPSHOT);
+            Some(admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, prepare).await?)
+        };
         loop {
             let taken_at = Instant::now();
-            let snapshot = Snapshot::take(&admin, self.started.as_deref()).await?;
+            let snapshot = Snapshot::take(&admin, prepared.as_ref(), self.started.as_deref()).await?;
             self.state.send_replace(State { snapshot: snapshot.clone(), failure: None });
             if let Ok(Some(Awaited { since, .. })) = timeout(IDLE_INTERVAL, self.next_hidden(&snapshot)).await
             {
@@ -169,8 +177,16 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    async fn take(admin: &Admin, started: Option<&str>) -> Result<Self, Error> {
-        let row = admin.query_nullable(WHAT, Operation::Relay, SNAPSHOT, &[started]).await?.pop();
+    async fn take(admin: &Admin, prepared: Option<&Statement>, started: Option<&str>) -> Result<Self, Error> {
+        let row = match prepared {
+            Some(statement) => {
+                let query = admin.0.client.raw.query_one(statement, &[]);
+                Some(admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, query).await?)
+            }
+            None => admin.query(WHAT, Operation::Relay, SNAPSHOT, &[]).await?.pop(),
+        };
+        // A pooler can move a connection to another server, where the id of a lost commit would look finished.
+        let row = row.filter(|row| started.is_none_or(|started| started == row.get::<_, &str>("started")));
         let row = row.ok_or_else(|| {
             Error::Outage(format!(
                 "{} is no longer the server that the slot is streamed from",
