@@ -9,7 +9,7 @@ use testenv::consumer::Consumer;
 use testenv::link::delay::Delay;
 use testenv::relay::Relay;
 use testenv::{LIMIT, Link, Postgres, PostgresOptions, Protocol, Stop};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Cluster;
@@ -29,6 +29,15 @@ const LOCALLY: &str = "set synchronous_commit = local";
 /// Statements that insert the order `name` and its event, which has the same aggregate id.
 fn order(name: &str) -> String {
     format!("insert into orders values ('{name}'); select postrider.emit('order', '{name}', 'placed', '1')")
+}
+
+/// A commit that runs in the background.
+struct Commit(JoinSet<Result<()>>);
+
+impl Commit {
+    async fn result(mut self) -> Result<()> {
+        self.0.join_next().await.context("find the commit's task")??
+    }
 }
 
 struct Fixture {
@@ -81,16 +90,17 @@ impl Fixture {
     }
 
     /// Cuts off the standby, and runs `statements` until their commit waits for it.
-    async fn start_commit(&self, statements: &str) -> Result<JoinHandle<Result<()>>> {
+    async fn start_commit(&self, statements: &str) -> Result<Commit> {
         self.link.stall();
         let (sql, statements) = (self.cluster.sql(0).await?, statements.to_owned());
-        let commit = tokio::spawn(async move { Ok(sql.batch_execute(&statements).await?) });
+        let mut commit = Commit(JoinSet::new());
+        commit.0.spawn(async move { Ok(sql.batch_execute(&statements).await?) });
         self.cluster.wait_until(0, &format!("select true from {WAITERS}")).await?;
         Ok(commit)
     }
 
     /// Like [`Self::start_commit`], and checks that the relay names the transaction and holds its event `name`.
-    async fn hold(&self, name: &str, statements: &str) -> Result<JoinHandle<Result<()>>> {
+    async fn hold(&self, name: &str, statements: &str) -> Result<Commit> {
         let commit = self.start_commit(statements).await?;
         let xid = format!(
             "select coalesce(backend_xid, (select transaction from pg_prepared_xacts))::text from {WAITERS}"
@@ -167,7 +177,7 @@ impl Fixture {
             );
             self.link.resume();
             self.wait_event(name).await?;
-            commit.await??;
+            commit.result().await?;
         }
         self.cluster.wait_until(0, "select true from postrider.quarantine").await
     }
@@ -181,7 +191,7 @@ impl Fixture {
         self.wait_event("second local").await?;
         assert_eq!(self.count(&format!("{SAMPLER} and pid <> {writer}")).await?, 1);
         self.link.resume();
-        commit.await?
+        commit.result().await
     }
 
     async fn a_lost_connection_releases_nothing_and_a_cancellation_does(&self) -> Result<()> {
@@ -197,14 +207,14 @@ impl Fixture {
         self.cluster.execute(&format!("select pg_cancel_backend(pid) from {WAITERS}")).await?;
         self.wait_event("cancelled").await?;
         self.link.resume();
-        commit.await?
+        commit.result().await
     }
 
     async fn turning_synchronous_replication_off_ends_the_wait(&self) -> Result<()> {
         let commit = self.hold("turned off", &order("turned off")).await?;
         self.require_standbys("").await?;
         self.wait_event("turned off").await?;
-        commit.await??;
+        commit.result().await?;
         self.link.resume();
         self.require_standbys("walreceiver").await
     }
@@ -214,7 +224,7 @@ impl Fixture {
         ensure!(self.relay.terminate(LIMIT).await?.success(), "{}", self.relay.log_text());
         ensure!(!self.has_event("stopped"));
         self.link.resume();
-        commit.await??;
+        commit.result().await?;
         self.relay = self.cluster.start_relay().await?;
         self.wait_event("stopped").await
     }
@@ -236,7 +246,7 @@ impl Fixture {
         self.link.refuse().await?;
         self.link.cut().await?;
         self.cluster.nodes[0].restart(Stop::Fast).await?;
-        ensure!(commit.await?.is_err());
+        ensure!(commit.result().await.is_err());
         self.link.resume();
         self.link.accept().await?;
         self.wait_event("restarted").await?;
@@ -248,7 +258,7 @@ impl Fixture {
         let commit = self.hold("lost", &order("lost")).await?;
         self.cluster.promote(1).await?;
         self.cluster.nodes[0].stop(Stop::Immediate).await?;
-        ensure!(commit.await?.is_err());
+        ensure!(commit.result().await.is_err());
         self.cluster.execute(&order("promoted")).await?;
         self.wait_event("promoted").await?;
         assert_eq!((self.count("orders where name = 'lost'").await?, self.has_event("lost")), (0, false));
