@@ -153,6 +153,15 @@ impl TestEnv {
         Ok(parked)
     }
 
+    /// Checks that no failure has been counted, and that no message has ever been deferred.
+    pub(crate) async fn expect_no_failure(&self) -> Result<()> {
+        let attempts = self.text("select count(*) from postrider.inbox where attempts > 1").await?;
+        ensure!(attempts == "0", "{attempts} messages have needed several attempts");
+        let deferred = self.text("select is_called from postrider.inbox_deferred_number_seq").await?;
+        ensure!(deferred == "false", "a message has been deferred");
+        Ok(())
+    }
+
     /// Checks which ids were handled, in order and separated by spaces, and that nothing else was parked.
     ///
     /// The marker sent here has the aggregate of [`message`], so it is handled after all earlier messages.

@@ -68,6 +68,16 @@ impl Subject {
         Ok(Self { kind, mode: Mode::choose(scenario, kind as usize)? })
     }
 
+    /// The same loop without `retry_for`.
+    pub(crate) fn parking(self) -> Self {
+        Self { mode: Mode { defers: false, ..self.mode }, ..self }
+    }
+
+    /// The same loop with a `retry_for` of one day.
+    pub(crate) fn deferring(self) -> Self {
+        Self { mode: Mode { defers: true, ..self.mode }, ..self }
+    }
+
     pub(crate) async fn start(self, env: &TestEnv) -> Result<Consumer> {
         self.start_with(env, |_| {}).await
     }
@@ -77,7 +87,7 @@ impl Subject {
         env: &TestEnv,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let Mode { workers, batch_size, prefetch, pooled } = self.mode;
+        let Mode { workers, batch_size, prefetch, pooled, defers } = self.mode;
         let port = env.scope.addresses().postgres_port;
         let pooler = if pooled { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
         let database = Link::start(pooler.as_ref().map_or(port, Pooler::port), Protocol::Postgres)?;
@@ -91,7 +101,7 @@ impl Subject {
             workers,
             batch_size,
             batch_wait: Duration::from_millis(10),
-            retry_for: None,
+            retry_for: defers.then_some(Duration::from_secs(24 * 3600)),
             variable: None,
         };
         adjust(&mut settings);

@@ -44,7 +44,7 @@ async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
          | Batches, 4 workers |"
     );
     println!("| --- |{}", " ---: |".repeat(7));
-    let mode = |workers, batch_size, prefetch| Mode { workers, batch_size, prefetch, pooled: false };
+    let mode = |workers, batch_size, prefetch| Mode { workers, batch_size, prefetch, ..Mode::SINGLE };
     for &subject in loops {
         print!("| {subject:?} |");
         let defaults = if subject == Loop::Rust { mode(8, 1, 64) } else { Mode::SINGLE };

@@ -39,7 +39,7 @@ pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Subject) ->
 
 pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let consumer = subject.start(&env).await?;
+    let consumer = subject.parking().start(&env).await?;
     consumer.send_unparkable(&env).await?;
     drop(consumer);
     assert_eq!(env.queue.left().await?, 1);

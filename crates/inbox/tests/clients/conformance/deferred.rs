@@ -17,7 +17,7 @@ const STORED: &str =
     from postrider.inbox_deferred";
 
 async fn start(subject: Subject, env: &TestEnv) -> Result<Consumer> {
-    subject.start_with(env, |it| it.retry_for = Some(DAY)).await
+    subject.deferring().start(env).await
 }
 
 async fn wait_stored(env: &TestEnv, expected: &str) -> Result<()> {

@@ -10,7 +10,7 @@ use crate::project::{Language, Project, run};
 pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: Subject) -> Result<()> {
     // With this limit, a retry by requeuing would lose the message.
     let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(0))]).await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     env.send([typed("E-1", "flaky"), typed("E-2", "fail")]).await?;
     let parked = env.expect_parked("E-2", "exhausted").await?;
     assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(3)));
@@ -27,7 +27,7 @@ pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: S
 
 pub(super) async fn a_misbehaving_handler_has_failed(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     let behaviours = ["panic", "swallow", "disconnect"];
     env.send(behaviours.map(|name| typed(name, name))).await?;
     env.send([message("next")]).await?;
@@ -43,7 +43,7 @@ pub(super) async fn a_misbehaving_handler_has_failed(subject: Subject) -> Result
 
 pub(super) async fn poison_is_parked_at_once(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     env.send([typed("E-1", "poison")]).await?;
     let parked = env.expect_parked("E-1", "poison").await?;
     assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(1)));
@@ -75,7 +75,7 @@ pub(super) async fn unusual_properties_can_be_parked(subject: Subject) -> Result
     publish.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name());
     run(publish).await?;
     env.send([message("next")]).await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     env.wait_handled(1).await?;
     assert_eq!(env.parking.depth().await?, 2);
     let parked = env.expect_parked("E-1", "poison").await?;

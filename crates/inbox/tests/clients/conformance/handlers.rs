@@ -34,7 +34,8 @@ pub(super) async fn a_message_that_crashes_the_process_is_parked_and_no_other(
     // Two crashes are not counted: that of the first delivery, and one beside other handlers.
     let mut crashes = 0;
     let _consumer = loop {
-        let mut consumer = subject.start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
+        let mut consumer =
+            subject.parking().start_with(&env, |it| (it.prefetch, it.workers) = (8, 8)).await?;
         let parked = eventually("a crash or a parked message", LIMIT, async || {
             let died = consumer.has_crashed()?;
             let parked = env.parking.depth().await? > 0;
@@ -65,7 +66,7 @@ pub(super) async fn a_shutdown_during_a_handler_costs_no_attempt(subject: Subjec
         consumer.stop().await?;
         assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
     }
-    Ok(())
+    env.expect_no_failure().await
 }
 
 /// Two processes receive a copy of one message. The second ends the first's session only if that is frozen.
@@ -138,6 +139,7 @@ pub(super) async fn the_inbox_of_the_previous_release_and_a_second_broker_url_wo
     down.refuse().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject
+        .parking()
         .start_with(&env, |it| it.amqp_url = format!("{},{}", down.through(env.queue.url()), it.amqp_url))
         .await?;
     env.send([message("E-1")]).await?;

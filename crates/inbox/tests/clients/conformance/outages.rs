@@ -42,7 +42,7 @@ pub(super) async fn a_missing_privilege_or_inbox_costs_no_delivery(subject: Subj
 }
 
 pub(super) async fn a_missing_parking_queue_costs_no_delivery(subject: Subject) -> Result<()> {
-    let (env, consumer) = started(subject, 0).await?;
+    let (env, consumer) = started(subject.parking(), 0).await?;
     consumer.send_unparkable(&env).await?;
     sleep(OUTAGE).await;
     restore_parking(&env).await?;
@@ -59,7 +59,7 @@ pub(super) async fn a_long_database_outage_costs_one_delivery(subject: Subject) 
 }
 
 pub(super) async fn a_long_parking_outage_costs_one_delivery(subject: Subject) -> Result<()> {
-    let (env, consumer) = started(subject, 1).await?;
+    let (env, consumer) = started(subject.parking(), 1).await?;
     consumer.send_unparkable(&env).await?;
     simulate_consumer_timeouts(&consumer).await?;
     restore_parking(&env).await
@@ -146,8 +146,7 @@ async fn start_and_handle_first(subject: Subject, env: &TestEnv) -> Result<Consu
 
 async fn expect_first_attempt(env: &TestEnv, ids: &str) -> Result<()> {
     env.expect_handled(ids).await?;
-    assert_eq!(env.text("select max(attempts) from postrider.inbox").await?, "1");
-    Ok(())
+    env.expect_no_failure().await
 }
 
 /// During a long outage, RabbitMQ disconnects a consumer that holds a message every 30 minutes.

@@ -29,11 +29,17 @@ pub(super) async fn role_defaults_are_overridden(subject: Subject) -> Result<()>
     sleep(past_the_timeouts).await;
     blocker.batch_execute("commit").await?;
     sleep(past_the_timeouts).await;
-    env.send([typed("E-2", "poison")]).await?;
-    env.expect_parked("E-2", "poison").await?;
-    assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-1'").await?, "1");
-    assert_eq!(env.text("select isolation from handled").await?, "serializable", "this default is kept");
-    env.expect_handled("E-1").await
+    env.wait_handled(1).await?;
+    env.expect_no_failure().await?;
+    // The loop records a failure in a transaction of its own, which must override the defaults too.
+    env.send([typed("E-2", "flaky")]).await?;
+    env.expect_handled("E-1 E-2").await?;
+    assert_eq!(
+        env.text("select distinct isolation from handled").await?,
+        "serializable",
+        "this default is kept"
+    );
+    Ok(())
 }
 
 pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Subject) -> Result<()> {

@@ -42,7 +42,7 @@ pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Subject) -> R
 pub(super) async fn a_mismatch_is_parked(subject: Subject) -> Result<()> {
     const ROW: &str = "select inbox from postrider.inbox where message_id = 'E-1'";
     let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     env.send([Message { body: Vec::new(), ..message("E-1") }]).await?;
     env.wait_handled(1).await?;
     let row = env.text(ROW).await?;
@@ -70,7 +70,7 @@ pub(super) async fn a_mismatch_is_parked(subject: Subject) -> Result<()> {
 
 pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.parking().start(&env).await?;
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
     env.expect_parked("third", "early").await?;
     env.send([("second", 2), ("stale", 1), ("third", 3)].map(|(id, seq)| numbered(id, Value::Int(seq))))
@@ -100,7 +100,7 @@ pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Subject)
 pub(super) async fn a_parked_first_number_stays_the_baseline(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute("update card_service set up = false").await?;
-    let consumer = subject.start(&env).await?;
+    let consumer = subject.parking().start(&env).await?;
     let first = Message { properties: typed("first", "card").properties, ..numbered("", Value::Long(4)) };
     let messages = [first, numbered("second", Value::Long(5))];
     env.send(messages.clone()).await?;
@@ -118,7 +118,7 @@ pub(super) async fn a_parked_first_number_stays_the_baseline(subject: Subject) -
 /// `parked retry` and `replay --queue` publish through the default exchange, and name the original route in headers.
 pub(super) async fn a_resent_message_has_its_original_route(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let consumer = subject.start(&env).await?;
+    let consumer = subject.parking().start(&env).await?;
     env.send([typed("E-1", "echo"), typed("E-2", "poison")].map(|mut resent| {
         resent.headers.push(text_header("postrider_exchange", "shop"));
         resent.headers.push(text_header("postrider_routing_key", "order.placed"));

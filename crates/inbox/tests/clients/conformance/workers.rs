@@ -141,14 +141,14 @@ pub(super) async fn real_conflicts_cost_no_attempt(subject: Subject) -> Result<(
         let summary = "select concat_ws(' ', (select sum(counter) from report), max(attempts), max(status),
             (select string_agg(distinct isolation, ', ') from handled)) from postrider.inbox";
         assert_eq!(env.text(summary).await?, format!("120 1 completed {level}"), "{subject:?}");
-        anyhow::Ok(())
+        env.expect_no_failure().await
     };
     tokio::try_join!(check("read committed"), check("serializable")).map(drop)
 }
 
 pub(super) async fn workers_and_batches_share_one_backoff_in_an_outage(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let mode = Mode { workers: 4, batch_size: 100, prefetch: 800, pooled: false };
+    let mode = Mode { workers: 4, batch_size: 100, prefetch: 800, pooled: false, ..subject.mode };
     let consumer = Subject { mode, ..subject }.start(&env).await?;
     env.send([message("first")]).await?;
     env.wait_handled(1).await?;
@@ -170,8 +170,7 @@ pub(super) async fn workers_and_batches_share_one_backoff_in_an_outage(subject: 
     assert!(refused <= 20, "{subject:?}: {refused} logins");
     env.execute("alter role ROLE login").await?;
     env.wait_handled(101).await?;
-    assert_eq!(env.text("select max(attempts) from postrider.inbox").await?, "1", "{subject:?}");
-    Ok(())
+    env.expect_no_failure().await
 }
 
 pub(super) async fn a_shutdown_does_not_wait_for_the_rest_of_a_batch(subject: Subject) -> Result<()> {
