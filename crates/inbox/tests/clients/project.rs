@@ -189,6 +189,12 @@ impl Project {
         example.files.iter().try_for_each(|(name, code)| self.write(format!("project/{name}"), code))
     }
 
+    /// Puts the table of decisions where the library's own tests look for it.
+    pub(crate) fn with_decisions(self) -> Result<Self> {
+        self.write("tests/decisions.json", include_str!("../decisions.json"))?;
+        Ok(self)
+    }
+
     /// A script that starts in the project's folder and stops at the first failing command.
     pub(crate) fn shell(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
