@@ -1,10 +1,8 @@
 """The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
 
 import copy
-import logging
 import re
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,9 +14,9 @@ from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
 from pika.spec import PRECONDITION_FAILED, Basic, BasicProperties
 
 from . import _properties
-from ._model import Message, RejectedError, describe, with_original_route
-from ._retry import backoff, log, log_message
-from ._scheduler import Job
+from ._job import Job
+from ._model import Message, describe, with_original_route
+from ._retry import log
 from ._status import SUBSCRIPTION, Status
 
 #: One year in milliseconds.
@@ -61,28 +59,14 @@ class Queue:
                 self._brokers = brokers[index + 1 :] + brokers[: index + 1]
         return pika.BlockingConnection(brokers[-1])
 
-    def try_to_park(self, job: Job, consumer: str, status: Status) -> None:
-        """Parks a job that was rejected, or sets the time of the next try."""
-        try:
-            if job.rejection and job.parkable:
-                self._park(job.delivery, job.message, consumer, job.rejection)
-                job.parked = True
-                status._clear(job)
-        except Exception as error:
-            log_message(
-                logging.WARNING, job.message, "cannot park the message, retrying: %s", describe(error)
-            )
-            status._set(job, "parking", describe(error))
-            job.outages += 1
-            job.due = time.monotonic() + backoff(job.outages, 5)
-
-    def _park(self, delivery: Delivery, message: Message, consumer: str, rejection: RejectedError) -> None:
+    def park(self, job: Job, consumer: str) -> None:
         """Publishes a copy to the parking queue and waits for the confirm.
 
         It uses a separate connection, so that a refused publish does not requeue the original.
         """
+        delivery, message, rejection = job.delivery, job.message, job.step.cause.as_rejection()
         headers = _encodable(delivery.properties.headers or {}) | {
-            "inbox_parked_reason": rejection.reason,
+            "inbox_parked_reason": job.step.reason,
             "inbox_parked_error": describe(rejection)[:1000],
             "inbox_parked_attempts": rejection.attempts,
             "inbox_parked_first_failure": rejection.first_failed_at,
@@ -104,7 +88,6 @@ class Queue:
                 channel.basic_publish("", parking, message.body, properties, mandatory=True)
             except UnroutableError:
                 raise LookupError(f"queue {parking} is missing: run `postrider queue declare`") from None
-        log_message(logging.ERROR, message, "%s, parked: %s", rejection.reason, rejection)
 
 
 class Subscription:

@@ -14,10 +14,11 @@ from functools import partial
 
 from ._broker import Queue, Subscription
 from ._database import Database
+from ._job import Job
 from ._model import Inbox, Limits, OnOutcome
 from ._processor import Handler, Processor
 from ._retry import Outage, explain
-from ._scheduler import Job, Scheduler
+from ._scheduler import Scheduler
 from ._status import Status
 
 
@@ -62,9 +63,9 @@ def consume(
         retry_for=retry_for,
         queue=queue,
     )
-    processor._attempts.concurrent |= workers > 1
+    processor._runner.attempt.concurrent |= workers > 1
     with (
-        processor._attempts.observer.consuming(status),
+        processor._runner.reporter.consuming(status),
         closing(processor),
         _retry_workers(processor, handler, workers if retry_for else 0),
     ):
@@ -78,7 +79,7 @@ def consume(
 
 
 def _check(processor: Processor) -> None:
-    status = processor._attempts.observer.status
+    status = processor._runner.reporter.status
     try:
         processor.check()
     except Exception as error:
@@ -131,7 +132,7 @@ class _Session:
         self._handler = handler
         self._queue = queue
         self._scheduler = scheduler
-        self._status = processor._attempts.observer.status
+        self._status = processor._runner.reporter.status
         self._outage = outage
         self._changed = threading.Condition()
         #: What ended a worker, such as `SystemExit`. It ends the others too.
@@ -170,9 +171,7 @@ class _Session:
     def _work(self) -> None:
         try:
             while jobs := self._take():
-                if not jobs[0].parkable:
-                    self._processor._attempt(jobs, self._handler)
-                self._queue.try_to_park(jobs[0], self._processor.inbox.consumer, self._status)
+                self._processor._advance(jobs, self._handler, self._park)
                 with self._changed:
                     settled = self._scheduler.give_back(jobs)
                 self._subscription.acknowledge(settled)
@@ -180,6 +179,9 @@ class _Session:
                     self._outage.failures = 0
         except BaseException as error:
             self._fatal = error
+
+    async def _park(self, job: Job) -> None:
+        self._queue.park(job, self._processor.inbox.consumer)
 
     def _take(self) -> list[Job]:
         with self._changed:

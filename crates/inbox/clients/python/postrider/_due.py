@@ -1,26 +1,25 @@
 """Runs the retries of deferred messages when they are due."""
 
 import asyncio
-import logging
 import threading
 import time
 from collections.abc import Callable
 
-from ._attempts import Attempts
-from ._deferred import Deferred
-from ._retry import backoff, explain, log, log_message
-from ._scheduler import Job, Taken
+from ._deferrals import Deferrals
+from ._job import Job
+from ._retry import backoff, explain, log
+from ._runner import Runner
 from ._transaction import AnyHandler
 
 
 class Retries:
     """Safe for concurrent use."""
 
-    def __init__(self, attempts: Attempts, deferred: Deferred) -> None:
-        self._attempts = attempts
-        self._deferred = deferred
-        self._runtime = attempts.runtime
-        self._observer = attempts.observer
+    def __init__(self, runner: Runner, deferrals: Deferrals) -> None:
+        self._runner = runner
+        self._deferrals = deferrals
+        self._runtime = runner.runtime
+        self._reporter = runner.reporter
         #: Held by the one idle worker that looks for due messages.
         self._polling = threading.Lock()
         self._outages = 0
@@ -53,18 +52,18 @@ class Retries:
 
     async def run_due(self, handler: AnyHandler, on_taken: Callable[[], None] = lambda: None) -> int:
         """Runs retries until none is due or none can be taken, and returns their number."""
-        gate, holder = self._attempts.gate, object()
+        gate, holder = self._runner.gate, object()
         count, verdict = 0, "again"
         while verdict != "idle" and not self._runtime.is_stopping():
             alone = verdict == "alone"
             try:
                 found = await self._take(alone) if await gate.enter(holder, alone) else "idle"
-                if isinstance(found, Job) and found.taken:
+                if isinstance(found, Job):
                     on_taken()
-                    await self._retry(found, found.taken, handler, holder)
+                    await self._retry(found, handler, holder)
                     count += 1
                 elif found == "slow":
-                    await self._attempts.heartbeat()
+                    await self._runner.calls.heartbeat()
                 verdict = found if isinstance(found, str) else "again"
             finally:
                 gate.leave(holder)
@@ -72,41 +71,26 @@ class Retries:
 
     async def _take(self, alone: bool) -> Job | str:
         try:
-            found = await self._deferred.take(alone)
+            found = await self._deferrals.take(alone)
         except Exception as error:
             log.warning("cannot look for due retries: %s", explain(error))
-            self._observer.status._set(self, "database", explain(error))
+            self._reporter.status._set(self, "database", explain(error))
             self._outages += 1
             return "idle"
-        self._observer.status._clear(self)
+        self._reporter.status._clear(self)
         self._outages = 0
         return found
 
-    async def _retry(self, job: Job, taken: Taken, handler: AnyHandler, holder: object) -> None:
+    async def _retry(self, job: Job, handler: AnyHandler, holder: object) -> None:
         """Makes one attempt that counts, through conflicts and outages, and settles it."""
         try:
-            while not (job.outcome or job.deferral or self._runtime.is_stopping()):
+            while not (job.done or self._runtime.is_stopping()):
                 if (pause := job.due - time.monotonic()) > 0:
                     await self._runtime.sleep(pause)
-                elif await self._attempts.gate.enter(holder, job.alone):
-                    await self._attempts.run([job], handler)
-            while not self._runtime.is_stopping():
-                if await self._settle(job, taken):
-                    return
-                job.outages += 1
-                await self._runtime.sleep(backoff(job.outages, 5))
+                elif await self._runner.gate.enter(holder, job.alone):
+                    await self._runner.advance([job], handler)
         except (asyncio.CancelledError, KeyboardInterrupt):
-            await self._runtime.clean_up(self._settle(job, taken))
+            await self._runtime.clean_up(self._runner.abandon([job]))
             raise
-        # Without a settle, the shutdown would look like a crash.
-        await self._runtime.clean_up(self._settle(job, taken))
-
-    async def _settle(self, job: Job, taken: Taken) -> bool:
-        try:
-            await self._deferred.settle(job, taken)
-        except Exception as error:
-            log_message(logging.WARNING, job.message, "cannot record the retry: %s", explain(error))
-            self._observer.status._set(job, "database", explain(error))
-            return False
-        self._observer.status._clear(job)
-        return True
+        if not job.done:
+            await self._runtime.clean_up(self._runner.abandon([job]))

@@ -9,12 +9,14 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from ._attempts import HEARTBEAT, Attempts
+from ._calls import HEARTBEAT
 from ._database import Database, Pool, Transaction, require_database
+from ._deferrals import Deferrals
 from ._due import Retries
+from ._job import Job
 from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
+from ._runner import Park, Runner
 from ._runtime import Runtime
-from ._scheduler import Job
 from ._transaction import AnyHandler
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
@@ -54,7 +56,7 @@ class Processor:
         )
         self._stop = stop or threading.Event()
         self._runtime = _Threads(self, self._stop)
-        self._attempts = attempts = Attempts(
+        self._runner = runner = Runner(
             self.inbox,
             _Awaitable(self._database),
             limits or Limits(),
@@ -63,7 +65,7 @@ class Processor:
             retry_for,
             queue,
         )
-        self._due = Retries(attempts, attempts.deferred) if attempts.deferred else None
+        self._due = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
         self._lock = threading.Lock()
         self._watching = threading.Lock()
 
@@ -76,11 +78,9 @@ class Processor:
         job = Job(with_original_route(message))
         with self._lock:
             while True:
-                self._attempt([job], handler)
-                if job.rejection and job.parkable:
-                    raise job.rejection
-                if job.outcome:
-                    return job.outcome
+                self._advance([job], handler)
+                if job.done:
+                    return job.verdict()
                 if self._stop.wait(job.due - time.monotonic()):
                     self._abandon([job])
                     raise InterruptedError("the processor was stopped")
@@ -96,7 +96,7 @@ class Processor:
     def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
         with self._lock:
-            _complete(self._attempts.check())
+            _complete(self._runner.attempt.check())
 
     def close(self) -> None:
         """Closes the processor's own connections, which rolls back an open transaction."""
@@ -109,14 +109,14 @@ class Processor:
             raise RuntimeError("this processor has no retries to run: create it with retry_for")
         return self._due
 
-    def _attempt(self, jobs: list[Job], handler: Handler) -> None:
-        _complete(self._attempts.run(jobs, _as_async(handler)))
+    def _advance(self, jobs: list[Job], handler: Handler, park: Park | None = None) -> None:
+        _complete(self._runner.advance(jobs, _as_async(handler), park))
 
     def _work_on_retries(self, handler: Handler) -> None:
         _complete(self._retries.work(_as_async(handler)))
 
     def _abandon(self, jobs: list[Job]) -> None:
-        _complete(self._attempts.abandon(jobs))
+        _complete(self._runner.abandon(jobs))
 
     def _start_watching(self) -> None:
         if self._watching.acquire(blocking=False):
@@ -127,14 +127,14 @@ class Processor:
         try:
             while True:
                 time.sleep(HEARTBEAT)
-                if not self._attempts.running:
+                if not self._runner.calls.running:
                     break
-                if self._attempts.is_slow():
-                    _complete(self._attempts.heartbeat())
+                if self._runner.calls.is_slow():
+                    _complete(self._runner.calls.heartbeat())
             self._database.release()
         finally:
             self._watching.release()
-        if self._attempts.running:
+        if self._runner.calls.running:
             self._start_watching()
 
 

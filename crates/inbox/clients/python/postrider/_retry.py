@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from . import _sql
 from ._model import Message, describe
+from ._policy import doubling
 
 log = logging.getLogger("postrider")
 
@@ -29,8 +30,12 @@ def explain(error: BaseException) -> str:
     return text
 
 
+def jittered(seconds: float) -> float:
+    return seconds * random.uniform(0.8, 1.2)
+
+
 def backoff(failures: int, longest: float) -> float:
-    return min(longest, 0.1 * 2.0 ** min(failures - 1, 20)) * random.uniform(0.8, 1.2)
+    return jittered(doubling(failures, longest))
 
 
 @dataclass

@@ -2,80 +2,9 @@
 
 import math
 import time
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
-from ._model import Message, Outcome, RejectedError
+from ._job import Job
 from ._retry import backoff
-
-
-class Deferral(NamedTuple):
-    """The arguments of `inbox_defer` and `inbox_settle` that say why a message was not handled."""
-
-    reason: str | None = None
-    error: str | None = None
-
-
-class Taken(NamedTuple):
-    """What `inbox_take` returns about a retry, besides its message."""
-
-    number: int
-    attempt: int
-    source: str
-    aggregate: str | None
-    seq: int | None
-
-
-@dataclass(eq=False)
-class Job:
-    """A delivered or deferred message and its retry state. Times are those of `time.monotonic`."""
-
-    message: Message
-    delivery: Any = None
-    #: Jobs with equal keys are handled in order.
-    key: object = None
-    received: float = field(default_factory=time.monotonic)
-    #: The earliest time of the next attempt.
-    due: float = 0
-    running: bool = False
-    #: A transaction has reached the job before, so it does not join a batch.
-    tried: bool = False
-    #: No other handler may run beside it, because it may have crashed a process or keeps conflicting.
-    alone: bool = False
-    #: The inbox has a note that an attempt has started.
-    noted: bool = False
-    #: The last attempt lost its database connection.
-    lost: bool = False
-    #: How many tries in a row have failed because of an outage.
-    outages: int = 0
-    #: The last try could not use the database. The scheduler reads and clears this.
-    unreachable: bool = False
-    #: How many tries have ended in a serialization failure or a deadlock.
-    conflicts: int = 0
-    #: Why the last try failed, whether or not that counted as an attempt.
-    error: BaseException | None = None
-    early_since: float | None = None
-    #: Set when the message may be acknowledged.
-    outcome: Outcome | None = None
-    #: Set when the message must be parked.
-    rejection: RejectedError | None = None
-    parked: bool = False
-    #: The aggregate and the number that were checked, kept because a handler can change the headers.
-    sequence: tuple[str | None, int | None] | None = None
-    #: The aggregate has a baseline, or does not need one.
-    has_baseline: bool = False
-    #: Set when the message must be stored, or its retry must be settled as a failure.
-    deferral: Deferral | None = None
-    #: The last try to store it found the consumer at its limit.
-    full: bool = False
-    #: Set if this is the retry of a deferred message.
-    taken: Taken | None = None
-    #: The duration of the last attempt.
-    seconds: float = 0
-
-    @property
-    def parkable(self) -> bool:
-        return self.rejection is not None and self.has_baseline
 
 
 class Scheduler:
@@ -158,16 +87,16 @@ class Scheduler:
         for job in jobs:
             job.running = False
             job.received = -math.inf  # What is left of a batch does not wait for another to fill.
-        if jobs[0].unreachable:
-            jobs[0].unreachable = False
+        if jobs[0].step.problem == "database":
             if not self._outages:
                 self._pause()
             for job in self.jobs:
-                job.lost = job.lost and job.running  # The outage explains the lost connections.
-        elif not jobs[0].rejection:
+                if not job.running:
+                    job.history.lost = False  # The outage explains the lost connections.
+        elif jobs[0].result.kind not in ("parked", "unparkable"):  # These say nothing about the database.
             self._outages = 0
-        self._full = [job for job in dict.fromkeys([*self._full, jobs[0]]) if job.full]
-        settled = [job for job in jobs if job.outcome or job.parked]
+        self._full = [job for job in dict.fromkeys([*self._full, jobs[0]]) if job.step.problem == "full"]
+        settled = [job for job in jobs if job.done]
         for job in settled:
             self.jobs.remove(job)
         return settled

@@ -9,8 +9,8 @@ from typing import Any
 from uuid import UUID
 
 from . import _events, _sql
+from ._job import Job
 from ._model import Message, Outcome, with_original_route
-from ._scheduler import Job
 
 RESET = """do $$ begin
     if to_regclass('postrider.outbox') is not null then
@@ -127,10 +127,11 @@ def new_job(event: Event | Message) -> Job:
 
 def outcome(job: Job, raised: list[Exception]) -> Outcome:
     """The outcome of the job's only attempt. `raised` has the handler's own error, if there was one."""
-    if job.outcome:
-        return job.outcome
-    if raised:
+    result = job.result
+    if raised and result.kind != "handled":
         raise raised[0]
-    if job.unreachable and _sql.sqlstate(job.error) in ("3F000", "42883"):
-        raise RuntimeError("this database has no inbox: call install() first") from job.error
-    raise job.rejection or job.error or RuntimeError("the message has used up its attempts")
+    if job.done:
+        return job.verdict()
+    if result.kind == "outage" and _sql.sqlstate(result.error) in ("3F000", "42883"):
+        raise RuntimeError("this database has no inbox: call install() first") from result.error
+    raise result.error or job.step.cause.error or result.as_rejection()

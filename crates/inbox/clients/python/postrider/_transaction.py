@@ -8,9 +8,10 @@ from typing import Any, Literal
 
 from . import _sql
 from ._database import AsyncTransaction
-from ._model import Inbox, Message, Outcome, PoisonError, detached
-from ._observer import Observer
-from ._scheduler import Job
+from ._job import Job
+from ._model import Inbox, Message, PoisonError, detached
+from ._reporter import Reporter
+from ._result import Kind
 
 AnyHandler = Callable[[Message, Any], Awaitable[object]]
 
@@ -32,7 +33,7 @@ class Progress:
     #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
     one_call: bool = False
     #: The verdicts of the jobs that it has claimed, which are the first of the batch.
-    verdicts: list[Outcome] = field(default_factory=list)
+    verdicts: list[Kind] = field(default_factory=list)
     #: The error of the last claimed job's handler.
     failure: BaseException | None = None
     state: State = "open"
@@ -45,7 +46,7 @@ async def handle_all(
     handler: AnyHandler,
     progress: Progress,
     is_stopping: Callable[[], bool],
-    observer: Observer,
+    reporter: Reporter,
     in_order: bool,
 ) -> None:
     """Handles the first job, which has been claimed, and then claims and handles one job after another.
@@ -69,7 +70,7 @@ async def handle_all(
                 in_handler = True
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message) if in_order else job.message
-                with observer.handling(message):
+                with reporter.handling(message):
                     async with transaction.for_handler() as argument:
                         await handler(message, argument)
                 in_handler = False

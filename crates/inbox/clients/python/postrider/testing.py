@@ -51,7 +51,7 @@ def deliver(database: Any, inbox: Inbox | str, event: Event | Message, handler: 
             raise
 
     processor = _WithoutHeartbeats(inbox, database=_Database(database))
-    processor._attempt([job], observed)
+    processor._advance([job], observed)
     return _testing.outcome(job, raised)
 
 

@@ -29,7 +29,7 @@ import postrider.aio.sqlalchemy
 import postrider.django
 import postrider.sqlalchemy
 from postrider import Limits, Message, Processor, aio
-from postrider._scheduler import Job
+from postrider._job import Job
 
 URL = os.environ["DATABASE_URL"]
 ENGINE_URL = make_url(URL).set(drivername="postgresql+psycopg")
@@ -105,8 +105,8 @@ class Hooks(unittest.TestCase):
 
             with self.assertLogs("postrider", "ERROR") as logs:
                 for start in range(0, 4, size):
-                    Processor("c", database=database)._attempt(jobs[start : start + size], handler)
-            self.assertEqual((seen, [job.outcome for job in jobs]), ([True] * 4, ["process"] * 4))
+                    Processor("c", database=database)._advance(jobs[start : start + size], handler)
+            self.assertEqual((seen, [job.step.outcome for job in jobs]), ([True] * 4, ["process"] * 4))
             self.assertIn("the hook failed", logs.output[0])
 
         def failing(_: Message, argument: Any) -> None:
@@ -230,7 +230,7 @@ class SqlAlchemy(unittest.TestCase):
             connection = session.connection(execution_options=options)
             seen.append("schema_translate_map" in connection.get_execution_options())
 
-        processor._attempt(jobs, handler)
+        processor._advance(jobs, handler)
         self.assertEqual(seen, [True, False])
 
     def test_a_handler_that_ends_the_transaction_is_parked(self) -> None:

@@ -14,7 +14,7 @@ from pika.data import decode_table, encode_table
 
 import postrider
 from postrider import Inbox, Message, _properties, aio, testing
-from postrider._scheduler import Job
+from postrider._job import Job
 
 URL = os.environ["DATABASE_URL"]
 DAY = timedelta(days=1)
@@ -232,10 +232,10 @@ class Asyncio(Blocking):
         with self.assertLogs("postrider"):
             await self.process(processor, message("a"))
         self.sql("update postrider.inbox_deferred set running = 'beside others' where consumer = %s")
-        tasks = [asyncio.create_task(processor._attempts.run([Job(message("b", None, "43"))], handler))]
+        tasks = [asyncio.create_task(processor._runner.advance([Job(message("b", None, "43"))], handler))]
         await until(lambda: events)
         tasks.append(asyncio.create_task(self.run_due(processor, handler)))
-        await until(lambda: processor._attempts.gate._alone)
+        await until(lambda: processor._runner.gate._alone)
         tasks.append(asyncio.create_task(self.process(processor, message("c", None, "44"), handler)))
         finish.set()
         await asyncio.gather(*tasks)

@@ -22,7 +22,7 @@ from prometheus_client import REGISTRY
 
 import postrider
 from postrider import Message, Processor, aio
-from postrider._scheduler import Job
+from postrider._job import Job
 
 URL = os.environ["DATABASE_URL"]
 
@@ -139,7 +139,7 @@ class Causes(unittest.IsolatedAsyncioTestCase):
 
         processor = Processor("c", URL)
         self.addCleanup(processor.close)
-        processor._attempt([Job(first), Job(second)], handler)
+        processor._advance([Job(first), Job(second)], handler)
         expected = [("C-1", first.id), ("own", "too"), (None, second.id), ("own", "too"), (None, None)]
         self.assertEqual(self.ids([*events, self.emit_outside()]), expected)
 

@@ -8,9 +8,10 @@ from functools import partial
 
 from .._broker import Queue, Subscription
 from .._database import AsyncDatabase
+from .._job import Job
 from .._model import Inbox, Limits, OnOutcome
 from .._retry import Outage, explain
-from .._scheduler import Job, Scheduler
+from .._scheduler import Scheduler
 from .._status import Status
 from ._processor import Handler, Processor
 
@@ -51,8 +52,8 @@ async def consume(
         retry_for=retry_for,
         queue=queue,
     )
-    processor._attempts.concurrent |= workers > 1
-    with processor._attempts.observer.consuming(status):
+    processor._runner.attempt.concurrent |= workers > 1
+    with processor._runner.reporter.consuming(status):
         # The retries go on whether or not the loop is subscribed.
         retries = {
             asyncio.create_task(processor._retries.work(handler)) for _ in range(workers if retry_for else 0)
@@ -70,7 +71,7 @@ async def consume(
 
 
 async def _check(processor: Processor) -> None:
-    status = processor._attempts.observer.status
+    status = processor._runner.reporter.status
     try:
         await processor.check()
     except Exception as error:
@@ -84,7 +85,7 @@ async def _subscribe(
 ) -> None:
     """Raises the error that ended the subscription."""
     loop = asyncio.get_running_loop()
-    status = processor._attempts.observer.status
+    status = processor._runner.reporter.status
     changed = asyncio.Event()
     tasks: set[asyncio.Task[None]] = set()
 
@@ -96,12 +97,12 @@ async def _subscribe(
         tasks.discard(task)
         changed.set()
 
+    async def park(job: Job) -> None:
+        await asyncio.to_thread(queue.park, job, processor.inbox.consumer)
+
     async def work(jobs: list[Job]) -> None:
         try:
-            if not jobs[0].parkable:
-                await processor._attempts.run(jobs, handler)
-            if jobs[0].parkable:
-                await asyncio.to_thread(queue.try_to_park, jobs[0], processor.inbox.consumer, status)
+            await processor._runner.advance(jobs, handler, park)
         finally:
             if settled := scheduler.give_back(jobs):
                 subscription.acknowledge(settled)

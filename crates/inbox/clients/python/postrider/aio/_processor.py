@@ -7,12 +7,14 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from .._attempts import HEARTBEAT, Attempts
+from .._calls import HEARTBEAT
 from .._database import AsyncDatabase, require_database
+from .._deferrals import Deferrals
 from .._due import Retries
+from .._job import Job
 from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
+from .._runner import Runner
 from .._runtime import Runtime
-from .._scheduler import Job
 from ._database import Pool
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
@@ -46,10 +48,10 @@ class Processor:
         self._database = database or Pool(database_url or "")
         require_database(self._database, "postrider.aio.sqlalchemy.Database or the like")
         self._runtime = _Tasks(self)
-        self._attempts = attempts = Attempts(
+        self._runner = runner = Runner(
             self.inbox, self._database, limits or Limits(), on_outcome, self._runtime, retry_for, queue
         )
-        self._due = Retries(attempts, attempts.deferred) if attempts.deferred else None
+        self._due = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
         self._lock = asyncio.Lock()
         self._watcher: asyncio.Task[None] | None = None
 
@@ -63,11 +65,9 @@ class Processor:
         async with self._lock:
             try:
                 while True:
-                    await self._in_task(self._attempts.run([job], handler))
-                    if job.rejection and job.parkable:
-                        raise job.rejection
-                    if job.outcome:
-                        return job.outcome
+                    await self._in_task(self._runner.advance([job], handler))
+                    if job.done:
+                        return job.verdict()
                     await asyncio.sleep(job.due - time.monotonic())
             except asyncio.CancelledError:
                 await self._abandon([job])
@@ -84,7 +84,7 @@ class Processor:
     async def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
         async with self._lock:
-            await self._attempts.check()
+            await self._runner.attempt.check()
 
     async def close(self) -> None:
         """Closes the processor's own connections, which rolls back an open transaction."""
@@ -120,7 +120,7 @@ class Processor:
             self._runtime.cancellations -= 1
 
     async def _abandon(self, jobs: list[Job]) -> None:
-        await self._runtime.clean_up(self._attempts.abandon(jobs))
+        await self._runtime.clean_up(self._runner.abandon(jobs))
 
     def _start_watching(self) -> None:
         if not self._watcher or self._watcher.done():
@@ -128,10 +128,10 @@ class Processor:
 
     async def _watch(self) -> None:
         """Sends heartbeats during slow attempts. The task ends when the processor is idle."""
-        while self._attempts.running:
+        while self._runner.calls.running:
             await asyncio.sleep(HEARTBEAT)
-            if self._attempts.is_slow():
-                await self._attempts.heartbeat()
+            if self._runner.calls.is_slow():
+                await self._runner.calls.heartbeat()
 
 
 class _Tasks(Runtime):

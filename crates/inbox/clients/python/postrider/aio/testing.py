@@ -13,9 +13,9 @@ from psycopg import AsyncClientCursor, AsyncConnection
 from psycopg.rows import tuple_row
 
 from .. import _sql, _testing
-from .._attempts import Attempts
 from .._database import AsyncTransaction, packages_of
 from .._model import Inbox, Limits, Message, Outcome, as_inbox
+from .._runner import Runner
 from .._runtime import Runtime
 from .._testing import Event
 from ._database import _Borrowed, as_psycopg
@@ -54,7 +54,7 @@ async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, han
             raised.append(error)
             raise
 
-    await Attempts(as_inbox(inbox), _Database(database), Limits(), None, Runtime()).run([job], observed)
+    await Runner(as_inbox(inbox), _Database(database), Limits(), None, Runtime()).advance([job], observed)
     return _testing.outcome(job, raised)
 
 

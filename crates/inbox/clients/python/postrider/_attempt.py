@@ -1,0 +1,202 @@
+"""Runs handlers in an inbox transaction, and says how that has ended for each message."""
+
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from uuid import uuid4
+
+from . import _sql
+from ._calls import Calls
+from ._database import AsyncTransaction
+from ._job import Job
+from ._model import EarlyError, Inbox, Message, MismatchError, PoisonError, describe, describe_failure
+from ._reporter import Reporter
+from ._result import Result
+from ._retry import explain, log
+from ._runtime import Runtime
+from ._store import Store
+from ._transaction import AnyHandler, Progress, RollbackError, State, handle_all
+
+#: For how many seconds batches take turns after one of them had a conflict.
+_TURNS = 30
+#: The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+_INTERFERENCE = ("55P03", "57014", "42P07")
+
+_ENDED = "the handler committed or rolled back, and may have written outside the transaction"
+
+
+class _BehindDeferredError(Exception):
+    """The verdict `defer`: the message's aggregate has deferred messages."""
+
+
+class Attempt:
+    """Safe for concurrent use, as long as each job has one caller at a time."""
+
+    def __init__(
+        self, inbox: Inbox, calls: Calls, store: Store, reporter: Reporter, runtime: Runtime
+    ) -> None:
+        self._inbox = inbox
+        self._calls = calls
+        self._store = store
+        self._reporter = reporter
+        self._runtime = runtime
+        self._turns_until = 0.0
+        #: Whether other handlers may be running in this process. Retries run beside even a single worker.
+        self.concurrent = store.in_order
+
+    async def check(self) -> None:
+        """Raises unless the database accepts a claim. The trial claim is rolled back."""
+
+        async def roll_back(_: AsyncTransaction) -> None:
+            raise RollbackError
+
+        await self._transact(self._claim_of(Job(Message(str(uuid4()), b""))), Progress(), roll_back)
+
+    async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+        """Returns the results of the jobs that were committed, or that of the one that has failed.
+
+        A job has no result if it was not reached, or was rolled back for a shutdown or for another job.
+        """
+        first, started = jobs[0], time.monotonic()
+        for job in jobs:
+            with suppress(PoisonError):
+                job.sequence = job.sequence or _sql.sequence(self._inbox, job.message)
+        try:
+            results = await self._handle(jobs, handler)
+        except Exception as error:
+            results = [(first, _before_handler(error))]
+        if len(jobs) > 1 and results and results[0][1].kind == "conflict":
+            self._split(results[0][1].text, is_conflict=True)
+        try:
+            if results and results[0][1].kind in ("stale", "early", "mismatch", "invalid"):
+                await self._store.cancel_note(first)
+        except Exception as error:
+            results = [(first, Result("outage", explain(error), error))]
+        seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
+        for job in jobs:
+            job.seconds = seconds
+        return results
+
+    async def _handle(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+        """Claims, handles and commits. Raises if it has not reached a handler."""
+        first, progress, is_stopping = jobs[0], Progress(), self._runtime.is_stopping
+        claim = self._claim_of(first)
+        if first.message.redelivered and not (first.noted or first.taken):
+            alone = first.alone or not self.concurrent
+            if refusal := await self._store.note_start(first, claim, alone):
+                return [(first, refusal)]
+
+        async def work(transaction: AsyncTransaction) -> None:
+            if self.concurrent and is_stopping():
+                raise RollbackError  # This worker has been waiting for a connection or a lock.
+            await handle_all(
+                transaction, self._inbox, jobs, handler, progress, is_stopping, self._reporter, claim.in_order
+            )
+
+        take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
+        try:
+            if await self._transact(claim, progress, work, take_turn):
+                return list(zip(jobs, map(Result, progress.verdicts), strict=False))
+        except Exception as error:
+            if progress.failure is None:
+                if progress.verdicts and len(jobs) > 1 and jobs[1].tried:
+                    self._split(describe(error), _sql.is_conflict(error))
+                    return []
+                if progress.verdicts != ["process"]:
+                    raise
+                # The commit failed.
+                progress.failure = error
+                progress.state = "lost" if _sql.is_connection_error(error) else "open"
+        # A handler can give up because the loop is stopping.
+        if progress.failure is None or (is_stopping() and progress.state != "ended"):
+            return []
+        job, result = jobs[len(progress.verdicts) - 1], _after_handler(progress.failure, progress.state)
+        if job is not first and result.kind == "failed" and _sql.sqlstate(result.error) in _INTERFERENCE:
+            self._split(result.text, is_conflict=False)
+            return []
+        return [(job, result)]
+
+    def _claim_of(self, job: Job) -> _sql.Claim:
+        claim = _sql.claim_arguments(self._inbox, job.message, self._store.in_order)
+        if not (taken := job.taken):
+            return claim
+        if taken.defect:
+            raise PoisonError(taken.defect)
+        # The database has refused this number before, and has stored the message without it.
+        if claim.seq is not None and (claim.seq < 1 or len((claim.aggregate or "").encode()) > 1000):
+            raise PoisonError("aggregate_seq must be at least 1, and its aggregate at most 1000 bytes long")
+        return claim._replace(
+            source=taken.source, aggregate=taken.aggregate, seq=taken.seq, taken=taken.number
+        )
+
+    async def _transact(
+        self,
+        arguments: _sql.Claim,
+        progress: Progress,
+        work: Callable[[AsyncTransaction], Awaitable[None]],
+        take_turn: bool = False,
+    ) -> bool:
+        """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
+        calls, fallbacks = self._calls, self._calls.fallbacks
+        read_committed = fallbacks.read_committed
+        try:
+            async with calls.database.transaction() as transaction:
+                # Such a driver needs a round trip for each statement of the setup.
+                progress.one_call = getattr(transaction, "_single_statements", False) and not (
+                    fallbacks.avoid_one_call or read_committed or take_turn
+                )
+                if progress.one_call:
+                    source, setup = _sql.guard_call(calls.limits, calls.process), []
+                else:
+                    turn = [_sql.take_turn(self._inbox)] if take_turn else []
+                    source, setup = _sql.ANY_ISOLATION, calls.setup(read_committed) + turn + _sql.GUARD
+                verdict = await transaction.fetch(*_sql.claim(arguments, source), setup)
+                self._reporter.database_works()
+                if verdict == "defer":
+                    raise _BehindDeferredError
+                _sql.should_process(verdict)
+                progress.verdicts.append(verdict)
+                await work(transaction)
+            return True
+        except RollbackError:
+            return False
+        except Exception as error:
+            if progress.verdicts or not fallbacks.adapt(error, progress.one_call, read_committed):
+                raise
+        return await self._transact(arguments, progress, work, take_turn)
+
+    def _split(self, text: str, is_conflict: bool) -> None:
+        """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
+        log.warning("a batch failed, so its messages are handled singly: %s", text)
+        if is_conflict:
+            # Concurrent batches that update the same rows would deadlock again and again.
+            self._turns_until = time.monotonic() + _TURNS
+
+
+def _before_handler(error: Exception) -> Result:
+    """Classifies an error of the claim."""
+    match error:
+        case _BehindDeferredError():
+            return Result("behind")
+        case EarlyError():
+            return Result("early", describe(error))
+        case MismatchError():
+            return Result("mismatch", describe(error))
+        case PoisonError():
+            return Result("invalid", describe(error))
+    if _sql.is_about_the_message(error):
+        return Result("invalid", explain(error), attempts=1)
+    return Result("conflict" if _sql.is_conflict(error) else "outage", explain(error), error)
+
+
+def _after_handler(error: BaseException, state: State) -> Result:
+    """Classifies an error of the handler or the commit."""
+    text = describe_failure(error)
+    if state == "ended":
+        # Another attempt could repeat what the handler wrote outside the transaction.
+        return Result("poison", f"{_ENDED}: {text}", error)
+    if state == "lost":
+        return Result("lost", text, error)
+    if isinstance(error, PoisonError):
+        return Result("poison", text, error)
+    return Result("conflict" if _sql.is_conflict(error) else "failed", text, error)

@@ -1,0 +1,141 @@
+"""Shows what a consumer does: in its log, status, metrics, spans and outcome callback."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from logging import DEBUG, ERROR, WARNING
+
+from . import _sql, _tracing
+from ._cause import caused_by
+from ._job import Job
+from ._metrics import metrics_of
+from ._model import Message, OnOutcome
+from ._retry import log, log_message
+from ._status import Status
+
+_RESULT_COUNTERS = {"early": "early", "mismatch": "mismatches", "parked": "parked", "rejected": "parked"}
+_OUTCOME_COUNTERS = {
+    "process": "handled",
+    "duplicate": "duplicates",
+    "stale": "stale",
+    "retry": "retries",
+    "stopped": "stopped",
+}
+
+_FULL = (
+    "the deferred messages have reached their limit, so no delivery is handled:"
+    " see `postrider inbox list`, or raise the limit in postrider.inbox_limit"
+)
+
+
+class Reporter:
+    def __init__(self, consumer: str, queue: str, on_outcome: OnOutcome | None) -> None:
+        self.status = Status()
+        self._consumer = consumer
+        self._queue = queue
+        self._on_outcome = on_outcome
+        self._metrics = metrics_of(consumer, queue)
+        self._full_logged_until = 0.0
+
+    @contextmanager
+    def consuming(self, status: Status | None) -> Iterator[None]:
+        """Surrounds a consumer loop."""
+        if status is not None:
+            status._reset()
+            self.status = status
+        if self._metrics:
+            self._metrics.watch(self.status)
+        try:
+            yield
+        finally:
+            self.status._set(self, "stopped", "the consumer has stopped")
+
+    @contextmanager
+    def handling(self, message: Message) -> Iterator[None]:
+        """Surrounds one call of a handler."""
+        span = _tracing.span(self._consumer, self._queue, message) if _tracing.INSTALLED else nullcontext()
+        started = time.monotonic()
+        self._count("in_progress")
+        try:
+            with span, caused_by(message):
+                yield
+        finally:
+            if self._metrics:
+                self._metrics.add("in_progress", -1)
+                self._metrics.time_handler(time.monotonic() - started)
+
+    def database_works(self) -> None:
+        self.status._clear(self)
+
+    def report(self, job: Job) -> None:
+        """Reports the job's last result, and the step that the policy has chosen."""
+        self._update_status(job)
+        self._update_metrics(job)
+        self._log(job)
+        if job.step.outcome and self._on_outcome:
+            try:
+                self._on_outcome(job.message, job.step.outcome, job.seconds)
+            except Exception:
+                log.exception("on_outcome failed")
+
+    def _update_status(self, job: Job) -> None:
+        # Any job can show that an outage has ended. The other problems last until their own job continues.
+        problem = job.step.problem
+        if problem == "database":
+            self.status._set(self, problem, job.result.text)
+            return
+        if problem:
+            self.status._set(job, problem, _FULL if problem == "full" else job.result.text)
+        else:
+            self.status._clear(job)
+        self.database_works()
+
+    def _update_metrics(self, job: Job) -> None:
+        kind = job.result.kind
+        self._count(_RESULT_COUNTERS.get(kind))
+        self._count(_OUTCOME_COUNTERS.get(job.step.outcome or ""))
+        if kind in ("retrying", "blocked", "stopped") and not job.taken:
+            self._count("deferred")
+        if kind in ("failed", "poison") and _sql.sqlstate(job.result.error) == "23505":
+            self._count("unique_violations")
+
+    def _count(self, name: str | None) -> None:
+        if name and self._metrics:
+            self._metrics.add(name)
+
+    def _log(self, job: Job) -> None:
+        """A failure is logged when it has been stored, together with what has become of the message."""
+        message, result, cause = job.message, job.result, job.step.cause
+        match result.kind:
+            case "process" | "duplicate":
+                log_message(DEBUG, message, result.kind)
+            case "stale":
+                text = "stale, so it was not handled: the aggregate has already passed number %s"
+                log_message(WARNING, message, text, message.headers.get("aggregate_seq"))
+            case "conflict":
+                log_message(DEBUG, message, "conflict: %s", result.text)
+            case "lost":
+                text = "lost the database connection: %s"
+                log_message(WARNING, message, text, result.text, error=result.error)
+            case "outage":
+                log_message(WARNING, message, "cannot use the database, retrying: %s", result.text)
+            case "locked":
+                log_message(WARNING, message, "waiting for a lock: %s", result.text)
+            case "unparkable":
+                log_message(WARNING, message, "cannot park the message, retrying: %s", result.text)
+            case "counted":
+                log_message(WARNING, message, "failure %d: %s", cause.attempts, cause.text, error=cause.error)
+            case "retrying" | "blocked" if cause.text:
+                log_message(WARNING, message, "%s, deferred: %s", cause.kind, cause.text, error=cause.error)
+            case "retrying" | "blocked":
+                log_message(DEBUG, message, "deferred")
+            case "stopped":
+                text = "stopped until an operator decides, see `postrider inbox list`: %s"
+                log_message(ERROR, message, text, cause.text or "it cannot be handled", error=cause.error)
+            case "parked":
+                log_message(ERROR, message, "%s, parked: %s", job.step.outcome, cause.text)
+            case "full":
+                # A consumer at its limit reaches it again with almost every message.
+                if time.monotonic() >= self._full_logged_until:
+                    log_message(ERROR, message, _FULL)
+                self._full_logged_until = time.monotonic() + 60
