@@ -2,8 +2,8 @@
 
 import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
 import { describe, type RejectedError } from './errors';
+import { originalRoute } from './job';
 import { within } from './retry';
-import { originalRoute } from './scheduler';
 
 /** One year in milliseconds. */
 const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };

@@ -3,7 +3,8 @@
 import { randomInt } from 'node:crypto';
 import { type Database, fetch, type Statement, sqlstate } from './database';
 import { describe } from './errors';
-import type { Reporter } from './report';
+import { Fallbacks } from './fallbacks';
+import type { Reporter } from './reporter';
 
 /** postrider.inbox_heartbeat allows 20 seconds. */
 const HEARTBEAT_MS = 3000;
@@ -11,9 +12,13 @@ const HEARTBEAT_MS = 3000;
 /** Longer values are worth a round trip to send them as parameters instead of quoting them. */
 const INLINE_CHARACTERS_MAX = 8192;
 
+/** The database's encoding cannot represent a text. */
+const UNTRANSLATABLE = ['22P05', '22021'];
+
 export class Calls<T> {
   readonly process = randomInt(2 ** 31);
   readonly timeoutMs: number;
+  readonly fallbacks: Fallbacks;
   /** The running attempts. */
   private readonly running = new Set<{ since: number }>();
   private watcher?: NodeJS.Timeout;
@@ -25,6 +30,7 @@ export class Calls<T> {
     private readonly reporter: Reporter,
   ) {
     this.timeoutMs = Math.ceil(timeoutMs);
+    this.fallbacks = new Fallbacks(reporter);
   }
 
   /** Runs a statement in a READ COMMITTED transaction of its own, and returns its value. */
@@ -39,6 +45,16 @@ export class Calls<T> {
     return value;
   }
 
+  /** Like `call`, but moves on to the next statement if the database's encoding lacks a character. */
+  async callFirstRepresentable(statement: Statement, ...[next, ...rest]: Statement[]): Promise<string> {
+    try {
+      return await this.call(statement);
+    } catch (error) {
+      if (!next || !UNTRANSLATABLE.includes(sqlstate(error))) throw error;
+      return this.callFirstRepresentable(next, ...rest);
+    }
+  }
+
   /** Overrides the role's defaults, locally so that a pooler can be used, and names the process. */
   setup(readCommitted: boolean): [string, string] {
     return [
@@ -48,13 +64,6 @@ export class Calls<T> {
         set_config('idle_in_transaction_session_timeout', '0', true) as c,
         pg_advisory_xact_lock_shared(1886352244, ${this.process})::text as d`,
     ];
-  }
-
-  /** Recognises the inbox of an earlier release, and warns once. */
-  isMissing(name: string, error: unknown): boolean {
-    if (sqlstate(error) !== '42883') return false;
-    this.reporter.warnOnce(`postrider.${name} is missing: run \`postrider init --inbox\``);
-    return true;
   }
 
   /** Sends heartbeats if an attempt is slow, until the returned function is called. */
@@ -83,12 +92,10 @@ export class Calls<T> {
   private async beat(): Promise<void> {
     try {
       const query = `select count(pg_terminate_backend(pid))::text from postrider.inbox_heartbeat(${this.process}) as pid`;
-      const ended = await this.call([query]);
-      if (ended !== '0') this.reporter.warn(`terminated ${ended} database sessions of a frozen consumer`);
+      const ended = Number(await this.fallbacks.optional('inbox_heartbeat', this.call([query])));
+      if (ended > 0) this.reporter.warn(`terminated ${ended} database sessions of a frozen consumer`);
     } catch (error) {
-      if (!this.isMissing('inbox_heartbeat', error)) {
-        this.reporter.warn(`cannot check for frozen consumers: ${describe(error)}`);
-      }
+      this.reporter.warn(`cannot check for frozen consumers: ${describe(error)}`);
     }
     this.beating = undefined;
   }

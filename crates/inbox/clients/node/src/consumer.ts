@@ -9,16 +9,17 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ConsumeMessage } from 'amqplib';
 import type { ClientBase } from 'pg';
-import type { Handler } from './attempts';
+import type { Handler } from './attempt';
 import { Queue } from './broker';
 import { describe } from './errors';
 import { asInbox, type Inbox } from './inbox';
+import { Job } from './job';
 import type { Deferring } from './options';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
-import { describeOutage } from './report';
+import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
 import { Runner } from './runner';
-import { Job, Scheduler, type SchedulerOptions } from './scheduler';
+import { Scheduler, type SchedulerOptions } from './scheduler';
 import { Health, Status } from './status';
 
 export interface QueueOptions extends SchedulerOptions {
@@ -77,23 +78,7 @@ export async function consume<T>(
   /** How many subscriptions in a row have failed or ended without an acknowledgement. */
   let failures = 0;
 
-  async function work(jobs: Delivery[]): Promise<void> {
-    const job = jobs[0] as Delivery;
-    if (!(await runner.advance(jobs, handler)) || !job.rejection) return;
-    try {
-      await queue.park(job.delivery, inbox.consumer, job.rejection);
-      job.stored = true;
-      health.clear('parking');
-      reporter.metrics?.count('parked');
-      // The stack of the library's own verdict would say nothing.
-      const thrown = job.rejection.attempts > 0 ? job.error : undefined;
-      reporter.warnAbout(job, `${job.rejection.reason}, parked: ${job.rejection.message}`, thrown);
-    } catch (error) {
-      reporter.warnAbout(job, `cannot park the message, retrying: ${describe(error)}`);
-      health.set('parking', describe(error));
-      job.due = performance.now() + backoffMs(++job.outages, 5000);
-    }
-  }
+  const park = (job: Delivery) => queue.park(job.delivery, inbox.consumer, job.rejection());
 
   /** Rejects when the subscription has ended and no worker is busy. */
   async function subscribe(): Promise<void> {
@@ -114,7 +99,6 @@ export async function consume<T>(
       const finish = (jobs: Delivery[]) => {
         for (const job of scheduler.giveBack(jobs)) {
           acknowledge(job.delivery);
-          if (!job.rejection) reporter.debugAbout(job, job.outcome ?? 'deferred');
           failures = 0;
         }
       };
@@ -126,7 +110,8 @@ export async function consume<T>(
         if (signal?.aborted ? scheduler.running === 0 : ended && scheduler.jobs.size === 0) break;
         const taken = signal?.aborted ? Infinity : scheduler.take();
         if (typeof taken !== 'number') {
-          work(taken)
+          runner
+            .advanceInTurn(taken, handler, park)
             .finally(() => finish(taken))
             .catch((error) => {
               ended ??= error;
@@ -151,7 +136,7 @@ export async function consume<T>(
     for (;;) {
       let problem: 'database' | 'broker' = 'database';
       try {
-        await runner.attempts.check();
+        await runner.attempt.check();
         health.clear('database');
         problem = 'broker';
         await subscribe();

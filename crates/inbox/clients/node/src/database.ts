@@ -54,6 +54,11 @@ export function sqlstate(error: unknown, depth = 0): string {
   return typeof own === 'string' ? own : sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
 }
 
+/** Whether the database refused a message's own id or sequence number, so that waiting does not help. */
+export function isAboutTheMessage(error: unknown): boolean {
+  return /^(22P0[25]|22021|22003|PR00[45])$/.test(sqlstate(error));
+}
+
 /** A connection of the pool, which sends BEGIN, the setup and the first query in one round trip. */
 export class Pipelined implements Queryable {
   private committed = false;

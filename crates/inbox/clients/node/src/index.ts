@@ -1,6 +1,6 @@
 /** Write outbox events and consume messages idempotently with Postrider. */
 
-export type { Handler } from './attempts';
+export type { Handler } from './attempt';
 export { type ConsumeOptions, consume, type QueueOptions } from './consumer';
 export type { Database, Queryable } from './database';
 export { EarlyError, MismatchError, PoisonError, RejectedError } from './errors';

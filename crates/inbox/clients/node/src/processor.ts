@@ -2,13 +2,13 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
-import type { Handler } from './attempts';
+import type { Handler } from './attempt';
 import { type Database, Pool } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
+import { Job } from './job';
 import type { AttemptOptions, Deferring, Settings } from './options';
 import { Runner } from './runner';
-import { Job } from './scheduler';
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -74,11 +74,8 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     const [job, { signal }] = [new Job(message), this];
     return this.enqueue(async () => {
       for (;;) {
-        if (await this.runner.advance([job], handler)) {
-          this.runner.reporter.metrics?.count('parked');
-          throw job.rejection;
-        }
-        if (job.outcome || job.stored) return job.outcome ?? 'deferred';
+        await this.runner.advanceInTurn([job], handler);
+        if (job.done) return job.verdict();
         try {
           await sleep(Math.max(0, job.due - performance.now()), undefined, { signal });
         } catch (error) {
@@ -106,7 +103,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   check(): Promise<void> {
-    return this.enqueue(() => this.runner.attempts.check());
+    return this.enqueue(() => this.runner.attempt.check());
   }
 
   /** Closes the processor's own connections, which rolls back an open transaction. */

@@ -2,13 +2,12 @@
 
 import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { Attempts, Handler } from './attempts';
-import type { Calls } from './calls';
+import type { Handler } from './attempt';
 import type { Deferrals } from './deferrals';
-import type { Gate } from './gate';
-import { describeOutage, type Reporter } from './report';
+import type { Job } from './job';
+import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
-import type { Job, Taken } from './scheduler';
+import type { Runner } from './runner';
 
 const POLL_MS = 1000;
 
@@ -17,11 +16,8 @@ export class Retries<T> {
   private failures = 0;
 
   constructor(
+    private readonly runner: Runner<T>,
     private readonly deferrals: Deferrals<T>,
-    private readonly attempts: Attempts<T>,
-    private readonly calls: Calls<T>,
-    private readonly gate: Gate,
-    private readonly reporter: Reporter,
   ) {}
 
   /** Runs the retries that are due, one after another, and returns their number. `onTaken` precedes each. */
@@ -29,16 +25,19 @@ export class Retries<T> {
     let [count, alone] = [0, false];
     while (!signal?.aborted) {
       // The attempt counts from the take, so no wait for the gate may come between the two.
-      const result: Job | string = await this.gate.run(alone, async () => {
+      const result: Job | string = await this.runner.gate.run(alone, async () => {
         const job = signal?.aborted ? 'idle' : await this.take(alone);
         if (typeof job === 'string') return job;
         onTaken?.();
-        return (await this.advance(job, handler, signal)) ? 'settled' : job;
+        await this.runner.advance([job], handler);
+        return job;
       });
       if (result === 'idle') break;
-      if (result === 'slow') await this.calls.heartbeat();
-      if (typeof result !== 'string') await this.finish(result, handler, signal);
-      if (typeof result !== 'string' || result === 'settled') count++;
+      if (result === 'slow') await this.runner.calls.heartbeat();
+      if (typeof result !== 'string') {
+        await this.finish(result, handler, signal);
+        count++;
+      }
       alone = result === 'alone';
     }
     return count;
@@ -73,28 +72,22 @@ export class Retries<T> {
     try {
       const result = await this.deferrals.take(alone);
       this.failures = 0;
-      this.reporter.health?.clear('polling');
+      this.runner.reporter.health?.clear('polling');
       return result;
     } catch (error) {
       this.failures++;
-      this.reporter.warn(`cannot look for deferred messages, retrying: ${describeOutage(error)}`);
-      this.reporter.health?.set('polling', describeOutage(error));
+      this.runner.reporter.warn(`cannot look for deferred messages, retrying: ${describeOutage(error)}`);
+      this.runner.reporter.health?.set('polling', describeOutage(error));
       return 'idle';
     }
   }
 
-  /** Makes the attempt unless it has ended, and then settles it. Returns whether the job is done. */
-  private async advance(job: Job, handler: Handler<T>, signal?: AbortSignal): Promise<boolean> {
-    const hasEnded = () => job.outcome || job.deferral || signal?.aborted;
-    if (!hasEnded()) await this.attempts.run([job], handler);
-    if (!hasEnded()) return false;
-    return (await this.deferrals.settle(job, job.taken as Taken)) || Boolean(signal?.aborted);
-  }
-
   /** Keeps trying through conflicts and outages, because an attempt that is not settled counts as a crash. */
   private async finish(job: Job, handler: Handler<T>, signal?: AbortSignal): Promise<void> {
-    do {
+    while (!job.done && !signal?.aborted) {
       await sleep(Math.max(0, job.due - performance.now()), undefined, { signal }).catch(() => {});
-    } while (!(await this.gate.run(job.alone, () => this.advance(job, handler, signal))));
+      if (!signal?.aborted) await this.runner.advanceInTurn([job], handler);
+    }
+    await this.runner.abandon([job]);
   }
 }

@@ -1,15 +1,17 @@
 /** `console` and most logging libraries fit this interface. */
 export interface Logger {
-  /** Receives one line per acknowledged message. */
+  /** Receives a line for each conflict, and for each message that is acknowledged without a failure. */
   debug?(line: string): void;
-  /** Receives failures, outages, and messages that are parked, stopped or stale. */
+  /** Receives failures, outages, and stale messages. */
   warn(line: string): void;
+  /** Receives what needs an operator, such as parked and stopped messages. The default is `warn`. */
+  error?(line: string): void;
 }
 
 export interface RetryOptions {
   /** Stops at the next wait. A running handler is allowed to finish. */
   signal?: AbortSignal;
-  /** By default, warnings go to the console. */
+  /** By default, warnings and errors go to the console. */
   logger?: Logger;
 }
 
@@ -17,8 +19,17 @@ export function warn({ logger = console }: RetryOptions, line: string): void {
   logger.warn(line);
 }
 
+/** A pause that is 100 ms after the first failure. */
+export function doublingMs(failures: number, longestMs: number): number {
+  return Math.min(longestMs, 100 * 2 ** (failures - 1));
+}
+
+export function jittered(ms: number): number {
+  return ms * (0.8 + 0.4 * Math.random());
+}
+
 export function backoffMs(failures: number, longestMs: number): number {
-  return Math.min(longestMs, 100 * 2 ** (failures - 1)) * (0.8 + 0.4 * Math.random());
+  return jittered(doublingMs(failures, longestMs));
 }
 
 /** Rejects if `work` takes longer than `ms`. The work itself is not cancelled. */

@@ -1,54 +1,126 @@
-/** What the loop and the `Processor` share: taking a delivery to the point where it is acknowledged or rejected. */
+/** Performs the steps that the policy chooses. The consumer loop and the `Processor` share it. */
 
-import { Attempts, type Handler } from './attempts';
+import { Attempt, type Handler } from './attempt';
 import { Calls } from './calls';
-import type { Database } from './database';
+import { type Database, isConflict, sqlstate } from './database';
 import { Deferrals } from './deferrals';
+import { describe } from './errors';
 import { Gate } from './gate';
 import type { Inbox } from './inbox';
+import type { Job } from './job';
 import type { Settings } from './options';
-import { Reporter } from './report';
+import { Deferring, Parking, type Policy } from './policy';
+import { describeOutage, Reporter } from './reporter';
+import type { Result } from './result';
 import { Retries } from './retries';
-import type { Job } from './scheduler';
+import { jittered } from './retry';
+import { Failures, type Store } from './store';
 
+const LOCK_TIMEOUT = '55P03';
+
+/** Publishes a message to the parking queue. */
+type Park<J> = (job: J) => Promise<void>;
+
+/** Safe for concurrent use, as long as each job has one caller at a time. */
 export class Runner<T> {
+  readonly gate = new Gate();
   readonly reporter: Reporter;
-  readonly attempts: Attempts<T>;
+  readonly calls: Calls<T>;
+  readonly attempt: Attempt<T>;
   /** Exists with `retryForMs`. */
   readonly retries?: Retries<T>;
-  private readonly deferrals?: Deferrals<T>;
-  private readonly gate = new Gate();
+  private readonly policy: Policy;
+  private readonly store: Store<T>;
 
   constructor(inbox: Inbox, database: Database<T>, options: Settings, workers = 1) {
-    const { retryForMs, statementTimeoutMs = 30_000, queue = inbox.source ?? '' } = options;
+    const { attempts = 8, earlyWaitMs = 5000, statementTimeoutMs = 30_000 } = options;
+    const { retryForMs, queue = inbox.source ?? '' } = options;
     if (!(statementTimeoutMs >= 0 && statementTimeoutMs < 2.1e9)) {
       throw new TypeError('statementTimeoutMs must be between 0 and 24 days');
     }
+    if (!(attempts >= 1 && earlyWaitMs >= 0)) {
+      throw new TypeError('attempts must be at least 1, and times between 0 and 24 days');
+    }
     this.reporter = new Reporter(inbox.consumer, options);
-    const calls = new Calls(database, statementTimeoutMs, this.reporter);
-    this.attempts = new Attempts(inbox, calls, this.reporter, options, workers > 1 || retryForMs != null);
-    if (retryForMs == null) return;
-    this.deferrals = new Deferrals(inbox, queue, retryForMs, calls, this.reporter);
-    this.retries = new Retries(this.deferrals, this.attempts, calls, this.gate, this.reporter);
+    this.calls = new Calls(database, statementTimeoutMs, this.reporter);
+    if (retryForMs == null) {
+      const limit = Math.min(Math.ceil(attempts), 2 ** 31 - 1);
+      this.policy = new Parking(limit, earlyWaitMs);
+      this.store = new Failures(inbox, this.calls, limit);
+    } else {
+      const deferrals = new Deferrals(inbox, this.calls, queue, retryForMs);
+      this.policy = new Deferring();
+      this.store = deferrals;
+      this.retries = new Retries(this, deferrals);
+    }
+    const concurrent = workers > 1 || this.retries !== undefined;
+    this.attempt = new Attempt(inbox, this.calls, this.store, this.reporter, options, concurrent);
+  }
+
+  /** Waits until other handlers allow it, and then calls `advance`. */
+  advanceInTurn<J extends Job>(jobs: J[], handler: Handler<T>, park?: Park<J>): Promise<void> {
+    return this.gate.run((jobs[0] as J).alone, () => this.advance(jobs, handler, park));
   }
 
   /**
-   * Takes the next step for a batch, and returns whether its first job must now be parked or dead-lettered.
+   * Performs the first job's steps until it is done or has to pause. The others share its attempt.
    *
-   * Only the first job is stored. A later one that has failed waits for the earlier ones, which were rolled back.
+   * A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
+   * aggregate, which were rolled back with it.
    */
-  advance(jobs: Job[], handler: Handler<T>): Promise<boolean> {
-    const job = jobs[0] as Job;
-    return this.gate.run(job.alone, async () => {
-      if (!job.rejection && !job.deferral) await this.attempts.run(jobs, handler);
-      if (job.deferral) await this.deferrals?.store(job);
-      return job.rejection !== undefined && this.attempts.prepareRejection(job);
-    });
+  async advance<J extends Job>(jobs: J[], handler: Handler<T>, park?: Park<J>): Promise<void> {
+    const job = jobs[0] as J;
+    job.tried = true;
+    const unwatch = this.calls.watch();
+    try {
+      if (job.step.action === 'wait') {
+        for (const [reached, result] of await this.attempt.run(jobs, handler)) this.decide(reached, result);
+      }
+      if (job.step.action === 'store') this.decide(job, await this.store.save(job).catch(unsaved));
+      if (job.step.action === 'park') this.decide(job, await this.park(job, park).catch(unsaved));
+    } finally {
+      unwatch();
+    }
+  }
+
+  /** Asks the policy for the job's next step, and reports the result. */
+  decide(job: Job, result: Result, now = performance.now()): void {
+    job.result = result;
+    job.step = this.policy.next(job.step, job.history, result, now);
+    job.due = now + jittered(job.step.pauseMs ?? 0);
+    this.reporter.report(job);
   }
 
   /** Gives up unfinished jobs, so that a shutdown is not counted as a crash. */
   async abandon(jobs: Iterable<Job>): Promise<void> {
-    for (const job of jobs) this.deferrals?.abandon(job);
-    await this.attempts.abandon(jobs);
+    try {
+      for (const job of jobs) {
+        await this.store.cancelNote(job);
+        if (job.taken && !job.done) {
+          this.decide(job, { kind: 'interrupted' });
+          this.decide(job, await this.store.save(job));
+        }
+      }
+    } catch (error) {
+      this.reporter.warn(`the shutdown may count as an attempt: ${describe(error)}`);
+    }
   }
+
+  /** Rejects only with an error of the database. */
+  private async park<J extends Job>(job: J, park?: Park<J>): Promise<Result> {
+    // Any other message has set the baseline with its failure, or does not need one.
+    if (job.step.cause?.kind === 'invalid') await this.store.setBaseline(job);
+    if (!park) return { kind: 'rejected' };
+    try {
+      await park(job);
+      return { kind: 'parked' };
+    } catch (error) {
+      return { kind: 'unparkable', text: describe(error), error };
+    }
+  }
+}
+
+function unsaved(error: unknown): Result {
+  const isLocked = sqlstate(error) === LOCK_TIMEOUT || isConflict(error);
+  return { kind: isLocked ? 'locked' : 'outage', text: describeOutage(error), error };
 }

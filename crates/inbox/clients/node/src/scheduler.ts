@@ -1,95 +1,7 @@
 /** Chooses the messages to handle next, keeping each aggregate in order. It performs no I/O. */
 
-import type { RejectedError } from './errors';
-import type { Delivered, Message, Outcome, Properties } from './inbox';
-import { encodeProperties } from './properties';
+import type { Job } from './job';
 import { backoffMs } from './retry';
-
-/** An attempt that `inbox_take` has started. */
-export interface Taken {
-  number: string;
-  attempt: string;
-  source: string;
-  id: string;
-  aggregate: string | null;
-  seq: string | null;
-}
-
-/** The arguments of `inbox_defer` and `inbox_settle` that say why a message was not handled. */
-export interface Deferral {
-  reason: 'failed' | 'early' | 'poison' | 'mismatch' | 'crashed' | null;
-  error: string | null;
-}
-
-/** Completes a message, and restores the route of one that an operator has sent through the default exchange. */
-function asDelivered(message: Message & Properties): Delivered {
-  const delivered = { ...message, type: message.type ?? '', headers: message.headers ?? {} };
-  return Object.assign(delivered, originalRoute(message.exchange, delivered.headers));
-}
-
-export function originalRoute(
-  exchange: string | undefined,
-  { postrider_exchange: original, postrider_routing_key: routingKey }: Record<string, unknown> = {},
-): { exchange: string; routingKey: string } | undefined {
-  const isResent = !exchange && typeof original === 'string' && typeof routingKey === 'string';
-  return isResent ? { exchange: original, routingKey } : undefined;
-}
-
-/** An unacknowledged or a deferred message, and its retry state. Times are those of `performance.now`. */
-export class Job {
-  received = performance.now();
-  /** Jobs with equal keys are handled in order. */
-  key: unknown;
-  /** The earliest time of the next attempt. */
-  due = 0;
-  running = false;
-  /** A transaction has reached the job before, so it does not join a batch. */
-  tried = false;
-  /** No other handler may run beside it, because it may have crashed a process or keeps conflicting. */
-  alone = false;
-  /** The inbox has a note that an attempt has started. */
-  noted = false;
-  /** The last attempt lost its database connection. */
-  lost = false;
-  /** How many tries in a row have failed because of an outage. */
-  outages = 0;
-  /** The last try could not use the database. The scheduler reads and clears this. */
-  unreachable = false;
-  /** How many tries have ended in a serialization failure or a deadlock. */
-  conflicts = 0;
-  /** Why the last try failed, whether or not that counted as an attempt. */
-  error?: unknown;
-  earlySince?: number;
-  /** Set when the message may be acknowledged. */
-  outcome?: Outcome;
-  /** Set when the message must be parked. */
-  rejection?: RejectedError;
-  /** Set when the message must be stored, or its retry has not succeeded. */
-  deferral?: Deferral;
-  /** The last store was refused, because the consumer has reached its limit. */
-  full = false;
-  /** The message is in the parking queue or among the deferred messages, and may be acknowledged. */
-  stored = false;
-  /** `inbox_set_baseline` has been called for it. */
-  hasBaseline = false;
-  /** The duration of the last attempt. */
-  ms = 0;
-  readonly message: Delivered;
-  private encoded?: string;
-
-  constructor(
-    message: Message & Properties,
-    readonly taken?: Taken,
-  ) {
-    this.message = asDelivered(message);
-  }
-
-  /** Everything but the body, in the form in which it is stored. */
-  get properties(): string {
-    this.encoded ??= encodeProperties(this.message);
-    return this.encoded;
-  }
-}
 
 export interface SchedulerOptions {
   /** How many aggregates are handled concurrently, each on its own connection. Default: 1. */
@@ -153,7 +65,7 @@ export class Scheduler<J extends Job> {
     let wake = Infinity;
     for (const job of this.jobs) {
       if (blocked.has(job.key)) continue;
-      if (this.full && !job.deferral) {
+      if (this.full && job.step.action !== 'store') {
         blocked.add(job.key);
       } else if (job.running || job.due > now) {
         blocked.add(job.key);
@@ -180,15 +92,14 @@ export class Scheduler<J extends Job> {
     // What is left of a batch does not wait for another to fill.
     for (const job of jobs) [job.running, job.received] = [false, -Infinity];
     const first = jobs[0] as J;
-    if (this.full || first.full) this.full = [...this.jobs].some((job) => job.full);
-    if (first.unreachable) {
-      first.unreachable = false;
+    if (this.full || isFull(first)) this.full = [...this.jobs].some(isFull);
+    if (first.step.problem === 'database') {
       if (this.outages === 0) this.pause();
-      for (const job of this.jobs) job.lost &&= job.running; // The outage explains the lost connections.
-    } else if (!first.rejection) {
-      this.outages = 0;
+      for (const job of this.jobs) job.history.lost &&= job.running; // The outage explains the lost connections.
+    } else if (first.result.kind !== 'parked' && first.result.kind !== 'unparkable') {
+      this.outages = 0; // Parking says nothing about the database.
     }
-    return jobs.filter((job) => (job.outcome || job.stored) && this.jobs.delete(job));
+    return jobs.filter((job) => job.done && this.jobs.delete(job));
   }
 
   private pause(): void {
@@ -201,4 +112,8 @@ export class Scheduler<J extends Job> {
     for (const job of jobs) [job.running, this.exclusive] = [true, job.alone];
     return jobs;
   }
+}
+
+function isFull(job: Job): boolean {
+  return job.step.problem === 'full';
 }

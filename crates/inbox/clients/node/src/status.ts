@@ -44,6 +44,6 @@ export class Health {
     const reason = first === 'polling' ? 'database' : first;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
-    this.metrics?.setConnected(!first || first === 'parking' || first === 'full');
+    this.metrics?.setConnected(current.ready);
   }
 }

@@ -3,13 +3,13 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { ClientBase, Pool } from 'pg';
-import type { Handler } from './attempts';
+import type { Handler } from './attempt';
 import { type Database, fetch, isMissingInbox, sqlstate } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type Properties } from './inbox';
+import { Job } from './job';
 import { asQueryable, type Transaction } from './orms';
 import { Runner } from './runner';
-import { Job } from './scheduler';
 import { describeNested } from './values';
 
 /** An event in the outbox. */
@@ -127,9 +127,9 @@ export async function deliver<T = ClientBase>(
   const message = 'message' in event ? event.message : event;
   const job = new Job(message);
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
-  const { attempts } = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
+  const runner = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
   const thrown: unknown[] = [];
-  await attempts.run([job], async (delivered, transaction) => {
+  await runner.advance([job], async (delivered, transaction) => {
     try {
       await handler(delivered, transaction);
     } catch (error) {
@@ -137,12 +137,13 @@ export async function deliver<T = ClientBase>(
       throw error;
     }
   });
-  if (job.outcome) return job.outcome;
-  if (thrown.length > 0) throw thrown[0];
-  if (job.unreachable && isMissingInbox(job.error)) {
-    throw new Error('this database has no inbox: call install() first', { cause: job.error });
+  const { kind, error } = job.result;
+  if (thrown.length > 0 && kind !== 'handled') throw thrown[0];
+  if (job.done) return job.verdict() as Outcome;
+  if (kind === 'outage' && isMissingInbox(error)) {
+    throw new Error('this database has no inbox: call install() first', { cause: error });
   }
-  throw job.rejection ?? job.error;
+  throw error ?? job.step.cause?.error ?? job.rejection();
 }
 
 function onPg(source: ClientBase | Pool): Database<ClientBase> {

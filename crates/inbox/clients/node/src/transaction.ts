@@ -2,7 +2,7 @@
 
 import { fetch, Pipelined, type Queryable, sqlstate } from './database';
 import { type Claim, declareClaims, type Outcome } from './inbox';
-import type { Job } from './scheduler';
+import type { Job } from './job';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 // library's transaction, so they also reveal that a handler has replaced it.

@@ -1,0 +1,218 @@
+/** Runs handlers in an inbox transaction, and says how that has ended for each message. */
+
+import { randomUUID } from 'node:crypto';
+import type { ClientBase } from 'pg';
+import type { Calls } from './calls';
+import { causedBy } from './causation';
+import { fetch, isAboutTheMessage, isConflict, Pipelined, type Queryable, sqlstate } from './database';
+import { describe, describeFailure, EarlyError, MismatchError, PoisonError } from './errors';
+import {
+  ANY_ISOLATION,
+  type Claim,
+  checkedPosition,
+  claimOf,
+  claimStatement,
+  type Delivered,
+  type Inbox,
+  type Outcome,
+  positionOf,
+  shouldProcess,
+} from './inbox';
+import type { Job } from './job';
+import { lend } from './lending';
+import type { Settings } from './options';
+import { decodeMessage } from './properties';
+import { describeOutage, type Reporter } from './reporter';
+import type { Kind, Result } from './result';
+import type { Store } from './store';
+import { inSpan } from './tracing';
+import { type Failure, GUARD, handleAll, Progress, ROLLBACK } from './transaction';
+
+/** Writes through its second argument, and neither commits nor rolls back. */
+export type Handler<T = ClientBase> = (message: Delivered, database: T) => Promise<unknown>;
+
+/** Leaves the transaction of a claim whose verdict was `defer`. */
+const DEFER = new Error('the aggregate has deferred messages');
+
+/** These results leave no row in the inbox that would replace the note of a started attempt. */
+const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid'];
+
+const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
+
+/** For how long batches take turns after one of them had a conflict. */
+const TURNS_MS = 30_000;
+/** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
+const INTERFERENCE = ['55P03', '57014', '42P07'];
+
+/** Safe for concurrent use, as long as each job has one caller at a time. */
+export class Attempt<T> {
+  private turnsUntil = 0;
+
+  /** @param concurrent Whether other handlers may be running in this process. */
+  constructor(
+    private readonly inbox: Inbox,
+    private readonly calls: Calls<T>,
+    private readonly store: Store<T>,
+    private readonly reporter: Reporter,
+    private readonly options: Settings,
+    private readonly concurrent: boolean,
+  ) {}
+
+  /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
+  async check(): Promise<void> {
+    const trial = claimOf(this.inbox, { id: randomUUID(), body: Buffer.alloc(0) }, this.store.inOrder);
+    await this.transact(trial, new Progress(), false, () => Promise.reject(ROLLBACK));
+  }
+
+  /**
+   * Returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
+   * it was not reached, or was rolled back for a shutdown or for another job.
+   */
+  async run(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
+    const [first, started] = [jobs[0] as Job, performance.now()];
+    const refused = (error: unknown): [Job, Result][] => [[first, beforeHandler(error)]];
+    const results = await this.handle(jobs, handler).catch(refused);
+    const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
+    for (const job of jobs) job.ms = ms;
+    const result = results[0]?.[1];
+    if (result?.kind === 'conflict' && jobs.length > 1) this.split(result.error);
+    if (result && UNCLAIMED.includes(result.kind))
+      return this.store.cancelNote(first).then(() => results, refused);
+    return results;
+  }
+
+  /** Claims, handles and commits. Rejects if it has not reached a handler. */
+  private async handle(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
+    const [first, progress, { signal }] = [jobs[0] as Job, new Progress(), this.options];
+    const claim = this.claimOf(first);
+    if (first.message.redelivered && !first.noted && !first.taken) {
+      const refusal = await this.store.noteStart(first, claim, first.alone || !this.concurrent);
+      if (refusal) return [[first, refusal]];
+    }
+    const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
+    try {
+      const committed = await this.transact(claim, progress, takeTurn, async (transaction, sql) => {
+        // This worker may have been waiting for a connection or a lock.
+        if (this.concurrent && signal?.aborted) throw ROLLBACK;
+        const handle = (job: Job) => this.invoke(handler, job, transaction);
+        await handleAll(sql, jobs, (job) => this.claimOf(job), handle, progress, signal);
+      });
+      if (committed && !progress.failure)
+        return progress.verdicts.map((kind, index) => [jobs[index] as Job, { kind }]);
+    } catch (cause) {
+      if (!progress.failure) {
+        if (jobs[1]?.tried) return this.split(cause);
+        if (progress.verdicts[0] !== 'process') throw cause;
+        // The commit failed.
+        progress.failure = { cause, state: /^($|08|57P)/.test(sqlstate(cause)) ? 'lost' : 'open' };
+      }
+    }
+    // A handler can give up because the loop is stopping.
+    if (!progress.failure || (signal?.aborted && progress.failure.state !== 'ended')) return [];
+    const [job, result] = [jobs[progress.verdicts.length - 1] as Job, afterHandler(progress.failure)];
+    const mayBeInnocent = result.kind === 'failed' && INTERFERENCE.includes(sqlstate(result.error));
+    return job !== first && mayBeInnocent ? this.split(result.error) : [[job, result]];
+  }
+
+  /** Throws `PoisonError` if the message cannot be claimed. */
+  private claimOf({ message, taken }: Job): Claim {
+    const claim = claimOf(this.inbox, message, this.store.inOrder);
+    if (!taken) return claim;
+    if (taken.defect) throw new PoisonError(taken.defect);
+    // The message was stored without its number, so the inbox would not refuse it again.
+    if (checkedPosition(this.inbox, message) && !positionOf(this.inbox, message)) {
+      throw new PoisonError('aggregate_seq must be at least 1, and the aggregate at most 1000 bytes long');
+    }
+    return {
+      ...claim,
+      source: taken.source,
+      aggregate: taken.aggregate,
+      seq: taken.seq,
+      taken: taken.number,
+    };
+  }
+
+  /** Claims a message in a new transaction and calls `work`. Returns whether it committed. */
+  private async transact(
+    claim: Claim,
+    progress: Progress,
+    takeTurn: boolean,
+    work: (transaction: T, sql: Queryable) => Promise<void>,
+  ): Promise<boolean> {
+    const { fallbacks } = this.calls;
+    const { readCommitted } = fallbacks;
+    try {
+      await this.calls.database(async (transaction, sql) => {
+        // An ORM needs a round trip for each statement of the setup.
+        progress.oneCall = !(sql instanceof Pipelined || fallbacks.avoidOneCall || readCommitted || takeTurn);
+        const [source, setup] = progress.oneCall
+          ? [`postrider.inbox_guard(${this.calls.process}, ${this.calls.timeoutMs})`, []]
+          : [
+              ANY_ISOLATION,
+              [...this.calls.setup(readCommitted), ...(takeTurn ? [this.turn()] : []), ...GUARD],
+            ];
+        const verdict = await fetch(sql, claimStatement(claim, source), setup);
+        this.reporter.health?.clear('database');
+        if (verdict === 'defer') throw DEFER;
+        shouldProcess(verdict);
+        // A `Database` may repeat the transaction by itself.
+        progress.verdicts.splice(0, Infinity, verdict as Outcome);
+        progress.failure = undefined;
+        await work(transaction, sql);
+      });
+      return true;
+    } catch (error) {
+      if (error === ROLLBACK) return false;
+      if (progress.verdicts.length > 0 || !fallbacks.adapt(error, progress.oneCall, readCommitted))
+        throw error;
+    }
+    return this.transact(claim, progress, takeTurn, work);
+  }
+
+  private invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
+    // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
+    const message = this.store.inOrder
+      ? decodeMessage(job.properties, Buffer.from(job.message.body))
+      : job.message;
+    const handle = () =>
+      inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
+        causedBy(message, () => lend(transaction, (lent) => handler(message, lent))),
+      );
+    return this.reporter.metrics?.measure(handle) ?? handle();
+  }
+
+  /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`. */
+  private split(error: unknown): [] {
+    this.reporter.warn(`a batch failed, so its messages are handled singly: ${describe(error)}`);
+    // Concurrent batches that update the same rows would deadlock again and again.
+    if (isConflict(error)) this.turnsUntil = performance.now() + TURNS_MS;
+    return [];
+  }
+
+  /** Waits for the other batches of this consumer that have taken this lock, in any process. */
+  private turn(): string {
+    const name = Buffer.from(this.inbox.consumer).toString('hex');
+    return `select pg_advisory_xact_lock(1886352245, hashtext('${name}'))::text`;
+  }
+}
+
+/** Classifies an error of the claim. */
+function beforeHandler(error: unknown): Result {
+  if (error === DEFER) return { kind: 'behind' };
+  const text = describeOutage(error);
+  if (error instanceof EarlyError) return { kind: 'early', text };
+  if (error instanceof MismatchError) return { kind: 'mismatch', text };
+  if (error instanceof PoisonError) return { kind: 'invalid', text };
+  if (isAboutTheMessage(error)) return { kind: 'invalid', text, error, attempts: 1 };
+  return { kind: isConflict(error) ? 'conflict' : 'outage', text, error };
+}
+
+/** Classifies an error of the handler or the commit. */
+function afterHandler({ cause: error, state }: Failure): Result {
+  const text = describeFailure(error);
+  // Another attempt could repeat what the handler wrote outside the transaction.
+  if (state === 'ended') return { kind: 'poison', text: `${ENDED}: ${text}`, error };
+  if (state === 'lost') return { kind: 'lost', text, error };
+  if (error instanceof PoisonError) return { kind: 'poison', text, error };
+  return { kind: isConflict(error) ? 'conflict' : 'failed', text, error };
+}
