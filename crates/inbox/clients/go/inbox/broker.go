@@ -95,7 +95,7 @@ func (b *brokers) park(ctx context.Context, queue string, message amqp.Publishin
 // parkedCopy omits CC, Expiration and UserId: the copy must not be routed elsewhere, expire, or be refused
 // for naming another user.
 func parkedCopy(j *job, consumer, queue string) amqp.Publishing {
-	d, rejection, text := j.delivery, j.rejection, j.rejectionText()
+	d, rejection, text := j.delivery, j.step.cause.asRejection(j.step.reason), j.step.cause.text
 	headers := amqp.Table{}
 	maps.Copy(headers, d.Headers)
 	delete(headers, "CC")

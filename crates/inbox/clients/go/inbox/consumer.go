@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"sync"
 	"time"
 
@@ -42,36 +41,32 @@ func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], ha
 	if err != nil {
 		return err
 	}
-	a, err := newAttempts(inbox, transact, config)
+	r, err := newRunner(inbox, transact, config)
 	if err != nil {
 		return err
 	}
-	c := &consumer[T]{attempts: a, handler: handler, brokers: brokers}
-	connected, publish := a.metrics.connected(), a.problems.publish
-	a.problems.publish = func(status Status) {
-		connected(status)
-		publish(status)
-	}
-	a.problems.set(c, "starting", "")
-	var retries sync.WaitGroup
-	defer retries.Wait()
-	defer a.problems.set(c, "stopped", "")
-	if a.defers() {
-		retries.Add(1)
+	c := &consumer[T]{runner: r, handler: handler, brokers: brokers}
+	r.reporter.reportConnected()
+	r.reporter.problems.set(c, ReasonStarting, "")
+	var polling sync.WaitGroup
+	defer polling.Wait()
+	defer r.reporter.problems.set(c, ReasonStopped, "")
+	if r.retries != nil {
+		polling.Add(1)
 		go func() {
-			defer retries.Done()
-			(&retrier[T]{attempts: a}).poll(ctx, handler)
+			defer polling.Done()
+			r.retries.poll(ctx, handler)
 		}()
 	}
 	for ctx.Err() == nil {
-		reason, err := "database", a.check(ctx)
+		reason, err := ReasonDatabase, r.attempt.check(ctx)
 		if err == nil {
-			reason, err = "broker", c.connect(ctx)
+			reason, err = ReasonBroker, c.connect(ctx)
 		}
 		if ctx.Err() == nil {
-			a.problems.set(c, reason, describe(err))
+			r.reporter.problems.set(c, reason, describe(err))
 			c.outages++
-			a.config.Logger.Warn("cannot consume from "+config.Queue+", retrying", "error", err)
+			r.config.Logger.Warn("cannot consume from "+config.Queue+", retrying", "error", err)
 			sleep(ctx, backoff(c.outages, 5*time.Second))
 		}
 	}
@@ -79,7 +74,7 @@ func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], ha
 }
 
 type consumer[T any] struct {
-	*attempts[T]
+	*runner[T]
 	handler HandlerOf[T]
 	brokers *brokers
 	outages int
@@ -114,22 +109,20 @@ func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, argu
 	if err != nil {
 		return err
 	}
-	c.problems.clear(c)
+	c.reporter.problems.clear(c)
 	s := scheduler{config: c.config}
 	done := make(chan []*job)
 	settle := func(jobs []*job) {
 		for _, j := range s.giveBack(jobs) {
 			_ = j.delivery.Ack(false) // If the channel is closed, RabbitMQ delivers the message again.
-			if c.outages = 0; j.outcome != "" {
-				c.log(slog.LevelDebug, j, string(j.outcome))
-			}
+			c.outages = 0
 		}
 	}
 	for ctx.Err() == nil && (deliveries != nil || len(s.jobs) > 0) {
 		jobs, wait := s.take()
 		if jobs != nil {
 			go func() {
-				c.work(ctx, jobs)
+				c.advance(ctx, jobs, c.handler, c.publishParked)
 				done <- jobs
 			}()
 			continue
@@ -145,50 +138,25 @@ func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, argu
 			} else {
 				deliveries = nil
 				s.dropUntried()
-				c.problems.set(c, "broker", "the subscription has ended")
+				c.reporter.problems.set(c, ReasonBroker, "the subscription has ended")
 			}
 		}
 	}
 	if ctx.Err() != nil {
-		c.problems.set(c, "stopped", "")
+		c.reporter.problems.set(c, ReasonStopped, "")
 	}
 	for s.running > 0 {
 		settle(<-done)
 	}
-	c.abandon(s.jobs)
+	c.abandon(ctx, s.jobs...)
 	if channel.IsClosed() {
 		return fmt.Errorf("the channel was closed: %v", <-closed)
 	}
 	return errors.New("RabbitMQ cancelled the consumer")
 }
 
-func (c *consumer[T]) work(ctx context.Context, jobs []*job) {
-	j := jobs[0]
-	if j.rejection == nil {
-		c.run(ctx, jobs, c.handler)
-	}
-	if j.rejection == nil || ctx.Err() != nil {
-		return
-	}
-	if c.defers() {
-		c.store(ctx, j)
-	} else if c.mayPark(ctx, j) {
-		c.park(ctx, j)
-	}
-}
-
-func (c *consumer[T]) park(ctx context.Context, j *job) {
-	err := c.brokers.park(ctx, c.config.Queue, parkedCopy(j, c.inbox.Consumer, c.config.Queue))
-	if j.parked = err == nil; j.parked {
-		c.problems.clear(j)
-		c.metrics.parked()
-		c.logRejection(slog.LevelError, j, j.rejection.Reason+", parked")
-		return
-	}
-	c.problems.set(j, "parking", describe(err))
-	c.log(slog.LevelWarn, j, "cannot park the message, retrying", "error", err)
-	j.outages++
-	j.due = time.Now().Add(backoff(j.outages, 5*time.Second))
+func (c *consumer[T]) publishParked(ctx context.Context, j *job) error {
+	return c.brokers.park(ctx, c.config.Queue, parkedCopy(j, c.inbox.Consumer, c.config.Queue))
 }
 
 func toDelivery(d amqp.Delivery) Delivery {

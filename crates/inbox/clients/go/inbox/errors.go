@@ -3,6 +3,7 @@ package inbox
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 )
@@ -69,6 +70,9 @@ func stackOf(err error) string {
 
 // errorAttributes returns the attributes with which a handler's error is logged.
 func errorAttributes(err error) []any {
+	if err == nil {
+		return nil
+	}
 	attributes := []any{"error", err, "error_type", errorType(err)}
 	if stack := stackOf(err); stack != "" {
 		attributes = append(attributes, "stack", stack)
@@ -76,9 +80,23 @@ func errorAttributes(err error) []any {
 	return attributes
 }
 
+// explain adds the fix to an error of the library's own SQL that shows that the inbox is missing or too old.
+func explain(err error) error {
+	if code := sqlstate(err); code == "42883" || code == "3F000" {
+		return fmt.Errorf("the inbox is missing or too old, so run `postrider init --inbox`: %w", err)
+	}
+	return err
+}
+
 // isRefusal reports whether an error stands for a verdict with which a claim has written nothing.
 func isRefusal(err error) bool {
 	return errors.Is(err, ErrEarly) || errors.Is(err, ErrMismatch) || errors.Is(err, errDefer)
+}
+
+// isAboutTheMessage reports whether the database refused a message's own id or sequence number, so that waiting does
+// not help.
+func isAboutTheMessage(err error) bool {
+	return slices.Contains([]string{"22P02", "22P05", "22021", "22003", "PR004", "PR005"}, sqlstate(err))
 }
 
 // isUnrepresentable reports whether the database's encoding lacks a character of an argument.

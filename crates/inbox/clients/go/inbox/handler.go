@@ -16,8 +16,8 @@ import (
 )
 
 // call runs the handler in its span, and turns a panic into an error.
-func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
-	if a.defers() {
+func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
+	if a.store.inOrder() {
 		m = m.clone() // The handler may change its message, which must be stored as it arrived.
 	}
 	ids := cause.IDs{Causation: m.ID}
@@ -26,7 +26,7 @@ func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery
 		ids.Correlation = m.CorrelationID
 	}
 	ctx, span := a.startSpan(cause.With(ctx, ids), m)
-	defer a.metrics.startHandler(ctx)()
+	defer a.reporter.metrics.startHandler(ctx)()
 	defer func() {
 		if value := recover(); value != nil {
 			err = &panicError{value, string(debug.Stack())}
@@ -37,7 +37,7 @@ func (a *attempts[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery
 }
 
 // startSpan starts a span by OpenTelemetry's conventions for messaging, as a child of the span that emitted the message.
-func (a *attempts[T]) startSpan(ctx context.Context, m Delivery) (context.Context, trace.Span) {
+func (a *attempt[T]) startSpan(ctx context.Context, m Delivery) (context.Context, trace.Span) {
 	options := []trace.SpanStartOption{trace.WithSpanKind(trace.SpanKindConsumer)}
 	if link := trace.LinkFromContext(ctx); link.SpanContext.IsValid() {
 		options = append(options, trace.WithLinks(link)) // This is the span of a framework that calls a processor.

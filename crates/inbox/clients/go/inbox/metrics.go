@@ -64,7 +64,7 @@ func (m *metrics) connected() func(Status) {
 	gauge = orNoop[metric.Int64Gauge](gauge, err, noop.Int64Gauge{})
 	return func(status Status) {
 		var value int64
-		if status.Ready || status.Reason == "full" || status.Reason == "parking" {
+		if status.Ready {
 			value = 1
 		}
 		gauge.Record(context.Background(), value, m.labels)
@@ -78,22 +78,6 @@ func (m *metrics) startHandler(ctx context.Context) (end func()) {
 	return func() {
 		m.inProgress.Add(ctx, -1, m.labels)
 		m.handler.Record(ctx, time.Since(started).Seconds(), m.labels)
-	}
-}
-
-// count counts the outcome of an attempt.
-func (m *metrics) count(outcome string) {
-	switch outcome {
-	case "process":
-		m.handled()
-	case "duplicate":
-		m.duplicates()
-	case "stale":
-		m.stale()
-	case "retry":
-		m.retries()
-	case "stopped":
-		m.stopped()
 	}
 }
 

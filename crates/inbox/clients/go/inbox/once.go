@@ -11,22 +11,28 @@ import (
 func (p *ProcessorOf[T]) ProcessOnce(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	j := &job{message: m.withOriginalRoute()}
-	defer p.attempts.problems.clear(j)
+	r, j := p.runner, &job{message: m.withOriginalRoute()}
+	defer r.reporter.problems.clear(j)
+	defer r.watch(ctx)()
 	var returned error
-	p.attempts.run(ctx, []*job{j}, func(ctx context.Context, m Delivery, tx T) error {
+	r.attemptInTurn(ctx, []*job{j}, func(ctx context.Context, m Delivery, tx T) error {
 		returned = handler(ctx, m, tx)
 		return returned
 	})
-	switch code := sqlstate(j.err); {
-	case j.outcome != "":
-		return j.outcome, nil
-	case returned != nil:
-		return "", returned
-	case j.unreachable && (code == "3F000" || code == "42883"):
-		return "", fmt.Errorf("this database has no inbox, so install it first: %w", j.err)
-	case j.rejection != nil:
-		return "", j.rejection
+	attempted := j.result
+	// A failure is counted. The message is never deferred, because the caller keeps it.
+	if j.step.action != actionWait && r.retries == nil {
+		r.advance(ctx, []*job{j}, nil, nil)
 	}
-	return "", cmp.Or(j.err, ctx.Err())
+	switch code := sqlstate(attempted.err); {
+	case returned != nil && j.result.kind != kindHandled:
+		return "", returned
+	case j.done():
+		return j.verdict()
+	case attempted.kind == kindOutage && (code == "3F000" || code == "42883"):
+		return "", fmt.Errorf("this database has no inbox, so install it first: %w", attempted.err)
+	case j.step.action != actionWait:
+		return "", attempted.asRejection(cmp.Or(j.step.reason, "defer"))
+	}
+	return "", cmp.Or(attempted.err, ctx.Err())
 }

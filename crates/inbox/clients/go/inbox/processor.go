@@ -64,11 +64,9 @@ func (p *Processor) Close() {
 
 // ProcessorOf is a [Processor] that takes a [Delivery], and so can count crashes and defer messages.
 type ProcessorOf[T any] struct {
-	attempts *attempts[T]
+	runner   *runner[T]
 	release  func()
 	mutex    sync.Mutex
-
-	retrier  retrier[T]
 	retrying sync.Mutex
 }
 
@@ -88,12 +86,12 @@ func NewProcessorIn[T any](inbox Inbox, database Database[T], options Options) (
 
 func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), options Options) (*ProcessorOf[T], error) {
 	options.Workers = 1
-	a, err := newAttempts(inbox, transact, options)
+	r, err := newRunner(inbox, transact, options)
 	if err != nil {
 		return nil, err
 	}
-	a.problems.publish(Status{Ready: true})
-	return &ProcessorOf[T]{attempts: a, release: release, retrier: retrier[T]{attempts: a}}, nil
+	r.reporter.problems.publish(Status{Ready: true})
+	return &ProcessorOf[T]{runner: r, release: release}, nil
 }
 
 // Process is like [Processor.Process]. With RetryFor, it returns Deferred instead of waiting for a retry or
@@ -101,24 +99,15 @@ func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), op
 func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	a, j := p.attempts, &job{message: m.withOriginalRoute()}
-	a.problems.clear(p) // A closed processor connects again.
-	defer a.problems.clear(j)
+	r, j := p.runner, &job{message: m.withOriginalRoute()}
+	r.reporter.problems.clear(p) // A closed processor connects again.
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
-		if j.rejection == nil {
-			a.run(ctx, []*job{j}, handler)
-		}
-		if j.rejection != nil && a.defers() {
-			a.store(ctx, j)
-		} else if j.rejection != nil && a.mayPark(ctx, j) {
-			a.metrics.parked()
-			return "", j.rejection
-		}
-		if j.outcome != "" {
-			return j.outcome, nil
+		r.advance(ctx, []*job{j}, handler, nil)
+		if j.done() {
+			return j.verdict()
 		}
 	}
-	a.abandon([]*job{j})
+	r.abandon(ctx, j)
 	return "", ctx.Err()
 }
 
@@ -126,7 +115,7 @@ func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler Handle
 // about once a second. It can run beside Process, and returns 0 at once while another call of RunDue is running.
 // The error is that of ctx or of the database, never that of the handler.
 func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int, error) {
-	if !p.attempts.defers() {
+	if p.runner.retries == nil {
 		return 0, errors.New("RunDue needs the setting RetryFor")
 	}
 	if !p.retrying.TryLock() {
@@ -134,11 +123,11 @@ func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int,
 	}
 	defer p.retrying.Unlock()
 	for count := 0; ; count++ {
-		t, err := p.retrier.take(ctx)
+		t, err := p.runner.retries.take(ctx)
 		if t == nil {
 			return count, err
 		}
-		p.retrier.retry(ctx, t, handler)
+		p.runner.retries.retry(ctx, t, handler)
 	}
 }
 
@@ -146,7 +135,7 @@ func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int,
 func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	return p.attempts.check(ctx)
+	return p.runner.attempt.check(ctx)
 }
 
 // Close is like [Processor.Close]. It leaves a [Database] open.
@@ -156,5 +145,5 @@ func (p *ProcessorOf[T]) Close() {
 	p.retrying.Lock()
 	defer p.retrying.Unlock()
 	p.release()
-	p.attempts.problems.set(p, "stopped", "")
+	p.runner.reporter.problems.set(p, ReasonStopped, "")
 }

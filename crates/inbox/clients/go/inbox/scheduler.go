@@ -1,50 +1,10 @@
 package inbox
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"time"
-
-	amqp "github.com/rabbitmq/amqp091-go"
 )
-
-// job is an unacknowledged message and its retry state.
-type job struct {
-	message  Delivery
-	delivery amqp.Delivery
-	taken    *taken // Set for the retry of a deferred message, which has no delivery.
-
-	// These fields belong to the scheduler.
-	key      string // Jobs with equal keys are handled in order.
-	received time.Time
-	running  bool
-	wasFull  bool // The value of full after the last turn.
-
-	// These belong to the worker while the job is running.
-	tried       bool          // A transaction has reached the job before, so it does not join a batch.
-	due         time.Time     // The earliest time of the next attempt.
-	alone       bool          // No other handler may run beside it, because it may have crashed a process or keeps conflicting.
-	noted       bool          // The inbox has a note that an attempt has started.
-	lost        bool          // The last attempt lost its database connection.
-	outages     int           // How many tries in a row have failed because of an outage.
-	unreachable bool          // The last try could not use the database. The scheduler reads and clears this.
-	conflicts   int           // How many tries have ended in a serialization failure or a deadlock.
-	err         error         // Why the last try failed, whether or not that counted as an attempt.
-	failure     string        // The text to store for the handler's error, if that is why the message was rejected.
-	duration    time.Duration // Of the last attempt.
-	hasBaseline bool          // postrider.inbox_set_baseline has been called.
-	full        bool          // The message could not be stored because of the limit.
-	earlySince  time.Time
-	outcome     Verdict        // Set when the message may be acknowledged.
-	rejection   *RejectedError // Set when the message must be parked or stored.
-	parked      bool
-}
-
-// rejectionText returns the error text to keep with a rejected message.
-func (j *job) rejectionText() string {
-	return cmp.Or(j.failure, describe(j.rejection.Err))
-}
 
 // scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
 type scheduler struct {
@@ -52,6 +12,7 @@ type scheduler struct {
 	jobs      []*job // In delivery order.
 	running   int    // How many workers are busy.
 	exclusive bool
+	full      []*job // The jobs that wait for room among the deferred messages.
 
 	// During an outage of the database, all workers together make one try after each pause.
 	outages     int
@@ -84,16 +45,16 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 		return nil, s.pausedUntil.Sub(now)
 	}
 	// While the store is full, only the messages that are waiting for room are tried.
-	full := slices.ContainsFunc(s.jobs, func(j *job) bool { return j.wasFull })
+	full := len(s.full) > 0
 	blocked := map[string]bool{}
 	for _, j := range s.jobs {
 		switch {
 		case blocked[j.key]:
-		case j.running, full && j.rejection == nil:
+		case j.running, full && j.step.action != actionStore:
 			blocked[j.key] = true
 		case j.due.After(now):
 			blocked[j.key], wait = true, min(wait, j.due.Sub(now))
-		case j.alone && s.running > 0:
+		case j.alone() && s.running > 0:
 			return nil, wait
 		case j.tried || j.message.Redelivered:
 			if len(batch) == 0 {
@@ -127,7 +88,7 @@ func (s *scheduler) start(jobs []*job) []*job {
 	}
 	s.running++
 	for _, j := range jobs {
-		j.running, s.exclusive = true, j.alone
+		j.running, s.exclusive = true, j.alone()
 	}
 	return jobs
 }
@@ -138,22 +99,25 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 	for _, j := range jobs {
 		// What is left of a batch does not wait for another to fill.
 		j.running, j.received = false, time.Now().Add(-s.config.BatchWait)
-		j.wasFull = j.full
 	}
-	if first := jobs[0]; first.unreachable {
-		first.unreachable = false
+	first := jobs[0]
+	s.full = slices.DeleteFunc(s.full, func(j *job) bool { return j == first })
+	if first.step.problem == ReasonFull {
+		s.full = append(s.full, first)
+	}
+	if first.step.problem == ReasonDatabase {
 		if s.outages == 0 {
 			s.pause()
 		}
 		for _, j := range s.jobs {
 			if !j.running {
-				j.lost = false // The outage explains the lost connections.
+				j.history.lost = false // The outage explains the lost connections.
 			}
 		}
-	} else if first.rejection == nil || s.config.RetryFor > 0 { // Parking says nothing about the database.
+	} else if k := first.result.kind; k != kindParked && k != kindUnparkable { // Parking says nothing about the database.
 		s.outages = 0
 	}
-	settled := func(j *job) bool { return !j.running && (j.outcome != "" || j.parked) }
+	settled := func(j *job) bool { return !j.running && j.done() }
 	s.jobs = slices.DeleteFunc(s.jobs, settled)
 	return slices.DeleteFunc(jobs, func(j *job) bool { return !settled(j) })
 }

@@ -10,11 +10,21 @@ import (
 type Status struct {
 	// Ready is whether the consumer is subscribed and able to handle messages. A standby is ready.
 	Ready bool
-	// Reason is "starting", "broker", "database", "parking", "full" or "stopped". It is empty if Ready is true.
+	// Reason is one of the Reason constants. It is empty if Ready is true.
 	Reason string
 	// Detail is the server's message or another explanation. It contains no passwords.
 	Detail string
 }
+
+// The reasons of a [Status] that is not ready.
+const (
+	ReasonStarting = "starting" // The consumer has not subscribed yet.
+	ReasonBroker   = "broker"   // It cannot connect to RabbitMQ or consume from the queue.
+	ReasonDatabase = "database" // It cannot use the database or the inbox.
+	ReasonParking  = "parking"  // It cannot park a message.
+	ReasonFull     = "full"     // Its deferred messages have reached their limit.
+	ReasonStopped  = "stopped"  // It has ended.
+)
 
 // Health reports the status of the one consumer or processor that has it in its [Options]. The zero value is
 // ready to use.
@@ -27,11 +37,11 @@ func (h *Health) Status() Status {
 	if status := h.status.Load(); status != nil {
 		return *status
 	}
-	return Status{Reason: "starting"}
+	return Status{Reason: ReasonStarting}
 }
 
 // If there are several problems, the reason that comes first here is reported.
-var precedence = []string{"stopped", "database", "broker", "starting", "full", "parking"}
+var precedence = []string{ReasonStopped, ReasonDatabase, ReasonBroker, ReasonStarting, ReasonFull, ReasonParking}
 
 // problems tracks what keeps a consumer from working. Each problem has an owner, such as a job or the subscription,
 // which keeps trying and clears the problem when it succeeds.
@@ -46,18 +56,16 @@ type problem struct {
 	reason, detail string
 }
 
-// set records or replaces the owner's problem. It returns whether no owner had a problem with this reason before.
-func (p *problems) set(owner any, reason, detail string) (first bool) {
+// set records or replaces the owner's problem.
+func (p *problems) set(owner any, reason, detail string) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	first = !slices.ContainsFunc(p.current, func(other problem) bool { return other.reason == reason })
 	if i := p.index(owner); i >= 0 {
 		p.current[i] = problem{owner, reason, detail}
 	} else {
 		p.current = append(p.current, problem{owner, reason, detail})
 	}
 	p.publish(p.status())
-	return first
 }
 
 func (p *problems) clear(owner any) {

@@ -6,10 +6,17 @@ import (
 	"time"
 )
 
-// backoff returns a delay that grows exponentially with the number of failures.
+// doubling returns a pause that is 100 ms after the first failure.
+func doubling(failures int, longest time.Duration) time.Duration {
+	return min(longest, 100*time.Millisecond<<min(failures-1, 20))
+}
+
+func jittered(pause time.Duration) time.Duration {
+	return pause*4/5 + rand.N(pause*2/5+1)
+}
+
 func backoff(failures int, longest time.Duration) time.Duration {
-	delay := min(longest, 100*time.Millisecond<<min(failures-1, 20))
-	return delay*4/5 + rand.N(delay*2/5)
+	return jittered(doubling(failures, longest))
 }
 
 // sleep waits for the delay, or until ctx ends.

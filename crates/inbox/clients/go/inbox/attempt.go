@@ -1,0 +1,218 @@
+package inbox
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+// For how long batches take turns after one of them had a conflict.
+const turns = 30 * time.Second
+
+// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+var interference = []string{"55P03", "57014", "42P07"}
+
+// attempt runs handlers in an inbox transaction, and says how that has ended for each message. It is safe for
+// concurrent use, as long as each job has one caller at a time.
+type attempt[T any] struct {
+	*calls
+	database   transactor[T]
+	store      store
+	reporter   *reporter
+	concurrent bool // Other handlers may be running in this process.
+	turnsUntil atomic.Pointer[time.Time]
+}
+
+type jobResult struct {
+	job    *job
+	result result
+}
+
+// check returns an error unless the database accepts a claim. The trial claim is rolled back.
+func (a *attempt[T]) check(ctx context.Context) error {
+	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.store.inOrder())
+	if err == nil {
+		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, session) error { return errRollback })
+	}
+	if errors.Is(err, errRollback) {
+		return nil
+	}
+	return explain(err)
+}
+
+// run returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
+// it was not reached, or was rolled back for a shutdown or for another job.
+func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]) []jobResult {
+	first, started := jobs[0], time.Now()
+	first.tried = true
+	results, err := a.handle(ctx, jobs, handler)
+	if err != nil && ctx.Err() == nil {
+		results = []jobResult{{first, beforeHandler(err)}}
+	}
+	if len(results) == 0 {
+		return nil
+	}
+	switch r := results[0].result; r.kind {
+	case kindConflict:
+		if len(jobs) > 1 {
+			a.split(r.err)
+		}
+	case kindStale, kindEarly, kindMismatch, kindInvalid:
+		if err := a.cancelNote(ctx, first); err != nil {
+			results[0].result = beforeHandler(err)
+		}
+	}
+	if unreached := slices.IndexFunc(jobs, func(j *job) bool { return !j.tried }); unreached > 0 {
+		jobs = jobs[:unreached]
+	}
+	share := time.Since(started) / time.Duration(len(jobs))
+	for _, j := range jobs {
+		j.duration = share
+	}
+	return results
+}
+
+// handle claims, handles and commits. It returns an error if it has not reached a handler, or if ctx has ended.
+func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[T]) ([]jobResult, error) {
+	first := jobs[0]
+	c, err := a.claimOf(first)
+	if err != nil {
+		return nil, err
+	}
+	if first.message.Redelivered && !first.noted && first.taken == nil {
+		refusal, err := a.noteStart(ctx, a.store, first, c, first.alone() || !a.concurrent)
+		if err != nil {
+			return nil, err
+		}
+		if refusal != nil {
+			return []jobResult{{first, *refusal}}, nil
+		}
+	}
+	var p progress
+	until := a.turnsUntil.Load()
+	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
+	err = a.claimAnd(ctx, c, &p, takeTurn, func(argument T, s session) error {
+		a.reporter.problems.clear(first)
+		return p.handleAll(ctx, s, a.inbox, c.inOrder, jobs, func(j *job) error {
+			lent, takeBack := lend(argument, s)
+			defer takeBack()
+			return a.call(ctx, handler, j.message, lent)
+		})
+	})
+	switch {
+	case err == nil:
+		results := make([]jobResult, len(p.verdicts))
+		for i, verdict := range p.verdicts {
+			results[i] = jobResult{jobs[i], result{kind: kind(verdict)}}
+		}
+		return results, nil
+	case ctx.Err() != nil:
+		return nil, err
+	case p.failure != nil:
+	case len(jobs) > 1 && jobs[1].tried:
+		a.split(err)
+		return nil, nil
+	case len(p.verdicts) == 0 || p.verdicts[0] != Process:
+		return nil, err
+	default: // The commit failed.
+		code := sqlstate(err)
+		p.failure, p.lost = err, code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
+	}
+	j, r := jobs[len(p.verdicts)-1], afterHandler(p.failure, p.lost)
+	if j != first && r.kind == kindFailed && slices.Contains(interference, sqlstate(r.err)) {
+		a.split(r.err)
+		return nil, nil
+	}
+	return []jobResult{{j, r}}, nil
+}
+
+// claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
+func (a *attempt[T]) claimOf(j *job) (claim, error) {
+	c, err := a.inbox.newClaim(j.message.Message, a.store.inOrder())
+	if t := j.taken; t != nil {
+		c.ID, c.Aggregate, c.Seq, c.source, c.taken = t.ID, t.Aggregate, t.Seq, t.Source, &t.Number
+		err = cmp.Or(t.defect, err)
+	}
+	return c, err
+}
+
+// claimAnd claims a message in a new transaction and calls work.
+func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTurn bool, work func(T, session) error) error {
+	for {
+		readCommitted := a.fallbacks.readCommitted.Load()
+		err := a.database(ctx, func(argument T, s session) error {
+			// database/sql needs a round trip for each statement of the setup.
+			_, isSQL := s.(sqlSession)
+			*p = progress{oneCall: isSQL && !a.fallbacks.avoidOneCall.Load() && !readCommitted && !takeTurn}
+			source, setup := anyIsolation, []string(nil)
+			if p.oneCall {
+				source = fmt.Sprintf("postrider.inbox_guard(%d, %d)", a.process, a.timeout())
+			} else {
+				setup = a.setup(readCommitted)
+				if takeTurn {
+					// This waits for the consumer's other batches that have taken the lock, in any process.
+					setup = append(setup, fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer))
+				}
+				setup = append(setup, guard...)
+			}
+			verdict, err := s.fetch(ctx, setup, a.inbox.claimStatement(c, source))
+			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
+				return err
+			}
+			p.verdicts = append(p.verdicts, Verdict(verdict))
+			return work(argument, s)
+		})
+		if err == nil || len(p.verdicts) > 0 || !a.fallbacks.adapt(err, p.oneCall, readCommitted) {
+			return err
+		}
+		*p = progress{}
+	}
+}
+
+// split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.
+func (a *attempt[T]) split(err error) {
+	a.config.Logger.Warn("a batch failed, so its messages are handled singly", "error", err)
+	if isConflict(err) {
+		// Concurrent batches that update the same rows would deadlock again and again.
+		until := time.Now().Add(turns)
+		a.turnsUntil.Store(&until)
+	}
+}
+
+// beforeHandler classifies an error of the claim.
+func beforeHandler(err error) result {
+	switch {
+	case errors.Is(err, errDefer):
+		return resultOf(kindBehind, err)
+	case errors.Is(err, ErrEarly):
+		return resultOf(kindEarly, err)
+	case errors.Is(err, ErrMismatch):
+		return resultOf(kindMismatch, err)
+	case errors.Is(err, ErrPoison), isAboutTheMessage(err):
+		return invalid(err)
+	case isConflict(err):
+		return resultOf(kindConflict, err)
+	}
+	return resultOf(kindOutage, explain(err))
+}
+
+// afterHandler classifies an error of the handler or the commit.
+func afterHandler(err error, lost bool) result {
+	r := result{kind: kindFailed, err: err, text: describeFailure(err)}
+	switch {
+	case lost:
+		r.kind = kindLost
+	// After errEnded, another attempt could repeat what the handler wrote outside the transaction.
+	case errors.Is(err, ErrPoison), errors.Is(err, errEnded):
+		r.kind = kindPoison
+	case isConflict(err):
+		r.kind = kindConflict
+	}
+	return r
+}

@@ -1,0 +1,51 @@
+package inbox
+
+import (
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// job is a delivered or deferred message on its way through a consumer.
+type job struct {
+	message  Delivery
+	delivery amqp.Delivery
+	taken    *taken // Set for the retry of a deferred message, which has no delivery.
+
+	// These fields belong to the scheduler. All others belong to the worker while the job is running.
+	key      string // Jobs with equal keys are handled in order.
+	received time.Time
+	running  bool
+
+	// The runner keeps the last result, and the policy's decision about it.
+	result   result
+	history  history
+	step     step
+	due      time.Time     // The earliest time of the step.
+	duration time.Duration // Of the last attempt.
+	tried    bool          // A transaction has reached the job before, so it does not join a batch.
+
+	// The store remembers what it has written, which saves round trips.
+	noted       bool // The inbox has a note that an attempt has started.
+	hasBaseline bool
+}
+
+func (j *job) done() bool {
+	return j.step.action == actionAcknowledge
+}
+
+// alone reports whether the next step is an attempt beside which no other handler may run.
+func (j *job) alone() bool {
+	return j.history.alone && j.step.action == actionWait
+}
+
+// verdict is what a processor returns for a job that is done.
+func (j *job) verdict() (Verdict, error) {
+	switch j.result.kind {
+	case kindRejected:
+		return "", j.step.cause.asRejection(j.step.outcome)
+	case kindRetrying, kindBlocked, kindStopped:
+		return Deferred, nil
+	}
+	return Verdict(j.step.outcome), nil
+}

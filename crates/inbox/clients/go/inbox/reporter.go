@@ -1,0 +1,143 @@
+package inbox
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"runtime/debug"
+	"sync/atomic"
+	"time"
+)
+
+const fullDetail = "the deferred messages have reached their limit, so no further message is consumed: " +
+	"see `postrider inbox list`, or raise the limit in postrider.inbox_limit"
+
+// reporter tells the application what happens: through the log, OnOutcome, the metrics and the status.
+type reporter struct {
+	config   Options
+	metrics  *metrics
+	problems problems
+	lastFull atomic.Pointer[time.Time]
+}
+
+func newReporter(consumer string, config Options) *reporter {
+	publish := func(status Status) { config.Health.status.Store(&status) }
+	return &reporter{config: config, metrics: newMetrics(consumer, config.Queue), problems: problems{publish: publish}}
+}
+
+// reportConnected makes a gauge follow the status. Only a consumer loop has that gauge.
+func (r *reporter) reportConnected() {
+	connected, publish := r.metrics.connected(), r.problems.publish
+	r.problems.publish = func(status Status) {
+		connected(status)
+		publish(status)
+	}
+}
+
+// report reports the job's last result, and the step that the policy has chosen.
+func (r *reporter) report(j *job) {
+	switch j.step.problem {
+	case "":
+		r.problems.clear(j)
+	case ReasonFull:
+		r.problems.set(j, ReasonFull, fullDetail)
+	default:
+		r.problems.set(j, j.step.problem, j.result.text)
+	}
+	r.count(j)
+	r.logResult(j)
+	if j.step.outcome != "" && r.config.OnOutcome != nil {
+		r.callOnOutcome(j)
+	}
+}
+
+func (r *reporter) callOnOutcome(j *job) {
+	defer func() {
+		if value := recover(); value != nil {
+			r.log(slog.LevelError, j, "OnOutcome panicked", "error", value, "stack", string(debug.Stack()))
+		}
+	}()
+	r.config.OnOutcome(j.message, j.step.outcome, j.duration)
+}
+
+func (r *reporter) count(j *job) {
+	switch j.result.kind {
+	case kindEarly:
+		r.metrics.early()
+	case kindMismatch:
+		r.metrics.mismatches()
+	case kindParked, kindRejected:
+		r.metrics.parked()
+	case kindRetrying, kindBlocked, kindStopped:
+		if !j.history.isRetry {
+			r.metrics.deferred()
+		}
+	case kindFailed, kindPoison:
+		if sqlstate(j.result.err) == "23505" {
+			r.metrics.uniqueViolations()
+		}
+	}
+	switch j.step.outcome {
+	case "process":
+		r.metrics.handled()
+	case "duplicate":
+		r.metrics.duplicates()
+	case "stale":
+		r.metrics.stale()
+	case "retry":
+		r.metrics.retries()
+	case "stopped":
+		r.metrics.stopped()
+	}
+}
+
+// logResult logs a failure when it has been stored, together with what has become of the message.
+func (r *reporter) logResult(j *job) {
+	switch res, cause := j.result, j.step.cause; res.kind {
+	case kindProcess, kindDuplicate:
+		r.log(slog.LevelDebug, j, string(res.kind))
+	case kindStale:
+		r.log(slog.LevelWarn, j, "stale, so the message was not handled: its aggregate has already passed this number",
+			"seq", j.message.Headers["aggregate_seq"])
+	case kindConflict:
+		r.log(slog.LevelDebug, j, "conflict", "error", res.err)
+	case kindLost:
+		r.log(slog.LevelWarn, j, "lost the database connection", errorAttributes(res.err)...)
+	case kindOutage:
+		r.log(slog.LevelWarn, j, "cannot use the database, retrying", "error", res.err)
+	case kindLocked:
+		r.log(slog.LevelWarn, j, "waiting for a lock", "error", res.err)
+	case kindUnparkable:
+		r.log(slog.LevelWarn, j, "cannot park the message, retrying", "error", res.err)
+	case kindCounted:
+		r.log(slog.LevelWarn, j, fmt.Sprintf("failure %d: %s", res.attempts, describe(cause.err)), errorAttributes(cause.err)...)
+	case kindRetrying, kindBlocked:
+		if cause.err != nil {
+			r.log(slog.LevelWarn, j, string(cause.kind)+", deferred", errorAttributes(cause.err)...)
+		} else {
+			r.log(slog.LevelDebug, j, "deferred")
+		}
+	case kindStopped:
+		r.log(slog.LevelError, j, "stopped: see `postrider inbox list`", errorAttributes(cause.err)...)
+	case kindParked:
+		r.log(slog.LevelError, j, j.step.outcome+", parked", "error", cause.err)
+	case kindFull:
+		// A consumer at its limit reaches it again with almost every message.
+		now := time.Now()
+		if last := r.lastFull.Swap(&now); last == nil || now.Sub(*last) >= time.Minute {
+			r.log(slog.LevelError, j, fullDetail)
+		}
+	}
+}
+
+// log writes a line about a message, which names its id and its aggregate.
+func (r *reporter) log(level slog.Level, j *job, text string, attributes ...any) {
+	ctx := context.Background()
+	if !r.config.Logger.Enabled(ctx, level) {
+		return
+	}
+	if aggregate, found := j.message.aggregate(); found {
+		attributes = append([]any{"aggregate", aggregate}, attributes...)
+	}
+	r.config.Logger.Log(ctx, level, j.message.ID+": "+text, attributes...)
+}

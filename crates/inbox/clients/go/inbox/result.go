@@ -1,0 +1,82 @@
+package inbox
+
+import (
+	"cmp"
+	"time"
+)
+
+// result is what an attempt or a step tells the policy.
+type result struct {
+	kind kind
+	err  error
+	text string // The description that is stored with the message.
+
+	// The failures that the inbox has counted.
+	attempts      int
+	firstFailedAt time.Time
+}
+
+// kind has the same text as the verdicts and states that the SQL functions return.
+type kind string
+
+// An attempt has committed, with this verdict.
+const (
+	kindProcess   kind = "process"
+	kindDuplicate kind = "duplicate"
+	kindStale     kind = "stale"
+)
+
+// An attempt has ended before the handler.
+const (
+	kindEarly    kind = "early"    // A lower sequence number is missing.
+	kindMismatch kind = "mismatch" // The id was handled with another body.
+	kindInvalid  kind = "invalid"  // The id, the sequence number or the stored form is unusable.
+	kindBehind   kind = "behind"   // The aggregate has deferred messages.
+	kindSuspect  kind = "suspect"  // A process died while this handler and others were running.
+	kindCrashed  kind = "crashed"  // Crashes have used up the attempts.
+)
+
+// An attempt was rolled back.
+const (
+	kindFailed      kind = "failed"
+	kindPoison      kind = "poison"      // The handler returned ErrPoison or ended the transaction.
+	kindConflict    kind = "conflict"    // A serialization failure or a deadlock occurred.
+	kindLost        kind = "lost"        // The handler lost its connection.
+	kindInterrupted kind = "interrupted" // A shutdown has ended a retry.
+)
+
+// Storing has ended. It can also find that the message is a duplicate, stale or invalid.
+const (
+	kindCounted  kind = "counted"  // The inbox has counted the failure.
+	kindHandled  kind = "handled"  // The message is completed, so there is nothing to store.
+	kindRetrying kind = "retrying" // This and the next two are the states of a deferred message.
+	kindBlocked  kind = "blocked"
+	kindStopped  kind = "stopped"
+	kindFull     kind = "full"   // The deferred messages are at their limit.
+	kindLocked   kind = "locked" // Another transaction has locked the aggregate.
+)
+
+// Parking has ended.
+const (
+	kindParked     kind = "parked"
+	kindRejected   kind = "rejected" // A processor leaves the parking to its caller.
+	kindUnparkable kind = "unparkable"
+)
+
+// An attempt or a step could not use the database.
+const kindOutage kind = "outage"
+
+// resultOf returns a result for an error that did not come from the handler.
+func resultOf(k kind, err error) result {
+	return result{kind: k, err: err, text: describe(err)}
+}
+
+// invalid returns the result for a message that the inbox cannot accept.
+func invalid(err error) result {
+	return result{kind: kindInvalid, err: err, text: describe(err), attempts: 1}
+}
+
+// asRejection returns the error for a message that is parked because of this result.
+func (r result) asRejection(reason string) *RejectedError {
+	return &RejectedError{reason, r.attempts, cmp.Or(r.firstFailedAt, time.Now()), r.err}
+}

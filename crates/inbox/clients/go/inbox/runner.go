@@ -1,0 +1,150 @@
+package inbox
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"math/rand/v2"
+	"time"
+)
+
+// runner performs the steps that the policy chooses. The consumer loop and the processors share it. It is safe for
+// concurrent use, as long as each job has one caller at a time.
+type runner[T any] struct {
+	*calls
+	attempt  *attempt[T]
+	policy   policy
+	store    store
+	reporter *reporter
+	retries  *retries[T] // Exists with RetryFor.
+	gate     gate
+}
+
+// parker publishes a message to the parking queue.
+type parker func(context.Context, *job) error
+
+func newRunner[T any](inbox Inbox, transact transactor[T], config Options) (*runner[T], error) {
+	// The database would raise the same error as for a bad message id, and every message would be parked.
+	if inbox.Consumer == "" || max(len(inbox.Consumer), len(inbox.Source)) > 255 {
+		return nil, errors.New("the consumer name must have 1 to 255 bytes, and the source at most 255")
+	}
+	if min(config.Attempts, config.Workers, config.BatchSize) < 0 {
+		return nil, errors.New("the settings Attempts, Workers and BatchSize must not be negative")
+	}
+	if config.RetryFor < 0 {
+		return nil, errors.New("the setting RetryFor must not be negative")
+	}
+	if config.RetryFor > 0 && (len(config.Queue) > 255 || !isText(config.Queue)) {
+		return nil, errors.New("the setting Queue must be valid text of at most 255 bytes")
+	}
+	config = config.withDefaults()
+	c := &calls{inbox: inbox, config: config, process: rand.Int32(), fallbacks: fallbacks{logger: config.Logger}}
+	c.transact = func(ctx context.Context, work func(session) error) error {
+		return transact(ctx, func(_ T, s session) error { return work(s) })
+	}
+	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
+	if config.RetryFor == 0 {
+		r.policy, r.store = parking{config.Attempts, config.EarlyWait}, failures{c}
+	} else {
+		d := &deferrals{calls: c, queue: cmp.Or(config.Queue, inbox.Source)}
+		r.policy, r.store, r.retries = deferring{}, d, &retries[T]{r, d}
+	}
+	concurrent := config.Workers > 1 || r.retries != nil
+	r.attempt = &attempt[T]{calls: c, database: transact, store: r.store, reporter: r.reporter, concurrent: concurrent}
+	return r, nil
+}
+
+// advance performs the first job's steps until it is done or has to pause. The others share its attempt.
+//
+// A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
+// aggregate, which were rolled back with it.
+func (r *runner[T]) advance(ctx context.Context, jobs []*job, handler HandlerOf[T], park parker) {
+	defer r.watch(ctx)()
+	j := jobs[0]
+	if j.step.action == actionWait {
+		r.attemptInTurn(ctx, jobs, handler)
+	}
+	if j.step.action == actionStore && ctx.Err() == nil {
+		res, err := r.store.save(ctx, j)
+		r.afterStep(ctx, j, res, err)
+	}
+	if j.step.action == actionPark && ctx.Err() == nil {
+		res, err := r.park(ctx, j, park)
+		r.afterStep(ctx, j, res, err)
+	}
+}
+
+// decide asks the policy for the job's next step, and reports the result.
+func (r *runner[T]) decide(j *job, res result, now time.Time) {
+	j.result = res
+	j.step = r.policy.next(j.step, &j.history, res, now)
+	j.due = now.Add(jittered(j.step.pause))
+	r.reporter.report(j)
+}
+
+// abandon gives up unfinished jobs, so that a shutdown is not counted as a crash. It works after ctx has ended.
+func (r *runner[T]) abandon(ctx context.Context, jobs ...*job) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	defer cancel()
+	for _, j := range jobs {
+		if err := r.giveUp(ctx, j); err != nil {
+			r.reporter.log(slog.LevelWarn, j, "the shutdown may count as an attempt", "error", err)
+		}
+		r.reporter.problems.clear(j)
+	}
+}
+
+func (r *runner[T]) giveUp(ctx context.Context, j *job) error {
+	if j.taken == nil {
+		return r.cancelNote(ctx, j)
+	}
+	r.decide(j, result{kind: kindInterrupted}, time.Now())
+	res, err := r.store.save(ctx, j)
+	if err == nil {
+		r.decide(j, res, time.Now())
+	}
+	return err
+}
+
+func (r *runner[T]) attemptInTurn(ctx context.Context, jobs []*job, handler HandlerOf[T]) {
+	if first := jobs[0]; first.taken == nil { // A retry has entered the gate before it was taken.
+		alone := first.alone()
+		r.gate.enter(alone)
+		defer r.gate.leave(alone)
+	}
+	for _, reached := range r.attempt.run(ctx, jobs, handler) {
+		r.decide(reached.job, reached.result, time.Now())
+	}
+}
+
+// park returns an error only if it cannot use the database. A processor passes no parker.
+func (r *runner[T]) park(ctx context.Context, j *job, park parker) (result, error) {
+	// Any other message has set the baseline with its failure, or does not need one.
+	if j.step.cause.kind == kindInvalid {
+		if err := r.setBaseline(ctx, j); err != nil {
+			return result{}, err
+		}
+	}
+	if park == nil {
+		return result{kind: kindRejected}, nil
+	}
+	if err := park(ctx, j); err != nil {
+		return resultOf(kindUnparkable, err), nil
+	}
+	return result{kind: kindParked}, nil
+}
+
+// afterStep passes the result of a step, or its error from the database, to the policy.
+func (r *runner[T]) afterStep(ctx context.Context, j *job, res result, err error) {
+	switch {
+	case err == nil:
+	case ctx.Err() != nil:
+		return
+	case sqlstate(err) == "55P03" || isConflict(err):
+		res = resultOf(kindLocked, err)
+	default:
+		res = resultOf(kindOutage, explain(err))
+	}
+	r.decide(j, res, time.Now())
+}
