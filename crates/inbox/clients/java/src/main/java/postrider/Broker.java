@@ -80,7 +80,7 @@ final class Broker {
      */
     void park(Job job, String consumer, String queue) throws IOException, TimeoutException, InterruptedException {
         var delivery = job.delivery;
-        var rejection = job.rejection;
+        var rejection = job.step.cause().asRejection(job.step.reason());
         var properties = delivery.getProperties();
         var text = rejection.getMessage();
         var headers = new HashMap<>(Objects.requireNonNullElse(properties.getHeaders(), Map.of()));

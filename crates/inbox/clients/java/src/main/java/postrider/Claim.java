@@ -41,6 +41,9 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
 
     /** The same claim for a retry, which uses the names under which the message was stored. */
     Claim forRetry(Deferrals.Taken head) {
+        if (head.defect() != null) {
+            throw RejectedException.poison(head.defect());
+        }
         return new Claim(inbox, head.source(), head.id(), head.aggregate(), head.seq(), hash, true, head.number());
     }
 

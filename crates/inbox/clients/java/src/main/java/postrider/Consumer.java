@@ -6,8 +6,6 @@ import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.List;
@@ -28,14 +26,12 @@ import java.util.function.BiConsumer;
  * database or the parking queue therefore costs at most one delivery, however long it lasts.
  */
 public final class Consumer {
-    private static final Logger LOG = System.getLogger("postrider");
-
     /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
     private static final int DEFERRING_PREFETCH = 32;
     private static final String CANCELLED = "RabbitMQ cancelled the consumer";
 
     private final Processor processor;
-    private final Attempts attempts;
+    private final Runner runner;
     private final Health health;
     private final Broker broker;
     private final String queue;
@@ -79,8 +75,8 @@ public final class Consumer {
         this.processor = Objects.requireNonNull(processor, "processor");
         this.broker = new Broker(factories);
         this.queue = queue;
-        this.attempts = processor.attempts.forQueue(queue);
-        this.health = attempts.health;
+        this.runner = processor.runner.forQueue(queue);
+        this.health = runner.reporter.health;
         health.set(broker, "starting", "");
     }
 
@@ -131,16 +127,16 @@ public final class Consumer {
      * interrupted. Then closes the processor. The first worker is this thread.
      */
     public void run(Handler handler) throws InterruptedException {
-        attempts.concurrent = workers > 1;
-        attempts.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
+        runner.attempt.hasWorkers = workers > 1;
+        runner.attempt.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
         running.lock();
         try (processor) {
             health.set(broker, "starting", "");
             // An earlier run may have been interrupted.
-            health.clear(attempts);
+            runner.reporter.databaseWorks();
             health.clear(this);
-            health.reportTo(attempts.metrics());
-            var due = new Retries(attempts);
+            runner.reporter.reportTo(runner.reporter.metrics());
+            var due = new Retries(runner);
             retries = due;
             Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
                     processor.options.defers() ? workers : 0, () -> retry(handler, due), due::stop);
@@ -190,7 +186,7 @@ public final class Consumer {
         var outage = new Outage("cannot consume from " + queue);
         while (stopping.getCount() > 0) {
             try {
-                attempts.check();
+                runner.check();
                 subscribe(handler, outage);
             } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
                 health.set(broker, error instanceof SQLException ? "database" : "broker", Outage.describe(error));
@@ -219,7 +215,7 @@ public final class Consumer {
                 throw new IOException(Objects.toString(channel.getCloseReason(), CANCELLED));
             }
         } finally {
-            attempts.abandon(jobs.remaining());
+            runner.abandon(jobs.remaining());
             jobs.end();
             connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
         }
@@ -266,36 +262,16 @@ public final class Consumer {
 
     private void work(Scheduler jobs, Channel channel, Handler handler, Outage outage) throws InterruptedException {
         for (var batch = jobs.take(); !batch.isEmpty(); batch = jobs.take()) {
-            var first = batch.get(0);
-            if (first.rejection == null) {
-                attempts.run(batch, handler);
-            }
-            if (first.rejection != null && attempts.prepareRejection(first)) {
-                tryToPark(first);
-            }
+            runner.advance(batch, handler, job -> broker.park(job, processor.inbox().consumer(), queue));
             for (var job : jobs.giveBack(batch)) {
                 try {
                     channel.basicAck(job.delivery.getEnvelope().getDeliveryTag(), false);
-                    onSettled.accept(job.message, job.result());
+                    onSettled.accept(job.message, job.step.outcome());
                     outage.reset();
                 } catch (IOException | ShutdownSignalException lost) {
                     endSubscription(jobs, Outage.describe(lost)); // RabbitMQ delivers the message again.
                 }
             }
-        }
-    }
-
-    private void tryToPark(Job job) throws InterruptedException {
-        try {
-            broker.park(job, processor.inbox().consumer(), queue);
-            job.parked = true;
-            health.clear(job);
-            attempts.metrics().count(Metrics.Counter.PARKED);
-            LOG.log(Level.ERROR, job + ": " + job.rejection.reason() + ", parked", job.rejection);
-        } catch (IOException | TimeoutException | RuntimeException error) {
-            Outage.log("cannot park " + job, error);
-            health.set(job, "parking", Outage.describe(error));
-            job.retryAfter(++job.outages, 5000);
         }
     }
 }

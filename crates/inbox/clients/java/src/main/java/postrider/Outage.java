@@ -17,16 +17,12 @@ final class Outage {
 
     /** Logs the error and returns the milliseconds until the next try. */
     synchronized long delayAfter(Exception error) {
-        log(what, error);
+        LOG.log(Level.WARNING, what + ", retrying: " + describe(error));
         return backoffMillis(++failures, 5000);
     }
 
     synchronized void reset() {
         failures = 0;
-    }
-
-    static void log(String what, Exception error) {
-        LOG.log(Level.WARNING, what + ", retrying: " + describe(error));
     }
 
     /** The server's message, with the fix if the inbox is missing or too old. */
@@ -38,7 +34,15 @@ final class Outage {
     }
 
     static long backoffMillis(int failures, long longestMillis) {
-        var delay = Math.min(longestMillis, 100 * Math.pow(2, failures - 1));
-        return (long) (delay * ThreadLocalRandom.current().nextDouble(0.8, 1.2));
+        return jittered(doublingMillis(failures, longestMillis));
+    }
+
+    /** A pause that is 100 ms after the first failure. */
+    static long doublingMillis(int failures, long longestMillis) {
+        return (long) Math.min(longestMillis, 100 * Math.pow(2, failures - 1));
+    }
+
+    static long jittered(long millis) {
+        return (long) (millis * ThreadLocalRandom.current().nextDouble(0.8, 1.2));
     }
 }

@@ -17,7 +17,7 @@ public final class Processor implements AutoCloseable {
     private static final Duration FOREVER = Duration.ofDays(36_500);
 
     final Options options;
-    Attempts attempts;
+    Runner runner;
     private final Inbox inbox;
     private final Object retrying = new Object();
 
@@ -43,7 +43,7 @@ public final class Processor implements AutoCloseable {
     private Processor(Inbox inbox, Transactions transactions, Options options) {
         this.inbox = Objects.requireNonNull(inbox, "inbox");
         this.options = options;
-        this.attempts = new Attempts(inbox, options, new Database(transactions, options));
+        this.runner = new Runner(inbox, options, new Calls(transactions, options));
     }
 
     /**
@@ -67,7 +67,7 @@ public final class Processor implements AutoCloseable {
         if (name.getBytes(StandardCharsets.UTF_8).length > 255) {
             throw new IllegalArgumentException("the queue's name must have at most 255 bytes");
         }
-        attempts = attempts.forQueue(name);
+        runner = runner.forQueue(name);
         return this;
     }
 
@@ -115,21 +115,15 @@ public final class Processor implements AutoCloseable {
     public synchronized Verdict process(Message message, Handler handler) throws InterruptedException {
         var job = new Job(message, null);
         try {
-            while (!job.isSettled()) {
+            while (!job.isDone()) {
                 TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
-                if (job.rejection == null) {
-                    attempts.run(List.of(job), handler);
-                }
-                if (job.rejection != null && attempts.prepareRejection(job)) {
-                    attempts.metrics().count(Metrics.Counter.PARKED);
-                    throw job.rejection;
-                }
+                runner.advance(List.of(job), handler);
             }
         } catch (InterruptedException stop) {
-            attempts.abandon(List.of(job));
+            runner.abandon(List.of(job));
             throw stop;
         }
-        return job.stored != null ? Verdict.DEFERRED : job.outcome;
+        return job.verdict();
     }
 
     /**
@@ -142,21 +136,21 @@ public final class Processor implements AutoCloseable {
             throw new IllegalStateException("runDue needs a processor with retryFor");
         }
         synchronized (retrying) {
-            attempts.metrics();
-            return new Retries(attempts).runDue(handler);
+            runner.reporter.metrics();
+            return new Retries(runner).runDue(handler);
         }
     }
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     public synchronized void check() throws SQLException {
-        attempts.check();
+        runner.check();
     }
 
     /** Waits for running calls and closes the processor's own connections. */
     @Override
     public synchronized void close() {
         synchronized (retrying) {
-            if (attempts.database.transactions instanceof Pool pool) {
+            if (runner.calls.transactions instanceof Pool pool) {
                 pool.close();
             }
         }

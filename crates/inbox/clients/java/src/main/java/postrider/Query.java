@@ -55,6 +55,11 @@ record Query(String sql, Object... parameters) {
         return sqlState(error).matches("40001|40P01");
     }
 
+    /** Whether the database refused a message's own id or sequence number, so that waiting does not help. */
+    static boolean isAboutTheMessage(Throwable error) {
+        return sqlState(error).matches("22P0[25]|22021|22003|PR00[45]");
+    }
+
     /** Whether the database's encoding cannot represent a parameter. */
     static boolean isUnrepresentable(Throwable error) {
         return sqlState(error).matches("22P05|22021");

@@ -8,20 +8,20 @@ import java.util.concurrent.TimeUnit;
 final class Retries {
     private static final long POLL_MILLIS = 1000;
 
-    private final Attempts attempts;
+    private final Runner runner;
     private final Outage outage = new Outage("cannot look for deferred messages");
     private final CountDownLatch stopping = new CountDownLatch(1);
     /** When one of the idle workers next looks for a due message. */
     private long nextPoll = System.nanoTime();
 
-    Retries(Attempts attempts) {
-        this.attempts = attempts;
+    Retries(Runner runner) {
+        this.runner = runner;
     }
 
     /** The life of one of a loop's retry workers. The idle ones together look for a due message once a second. */
     void work(Handler handler, int workers) throws InterruptedException {
         while (awaitPoll()) {
-            if (runDue(handler) == 0 && attempts.database.transactions instanceof Pool pool) {
+            if (runDue(handler) == 0 && runner.calls.transactions instanceof Pool pool) {
                 pool.shrinkTo(workers + 1); // This leaves one for each ordinary worker, and one for the next poll.
             }
         }
@@ -45,7 +45,7 @@ final class Retries {
             if (verdict.equals("retry")) {
                 count++;
             } else if (verdict.equals("slow")) {
-                attempts.database.heartbeat();
+                runner.calls.heartbeat();
             }
         }
         return count;
@@ -53,7 +53,7 @@ final class Retries {
 
     /** Calls inbox_take, runs the message if it returns one, and returns its verdict. */
     private String step(Handler handler, boolean alone) throws InterruptedException {
-        var turn = attempts.turn(alone);
+        var turn = runner.turn(alone);
         turn.lockInterruptibly();
         Deferrals.Take take;
         try {
@@ -75,14 +75,14 @@ final class Retries {
     private Deferrals.Take take(boolean alone) throws InterruptedException {
         try {
             if (!isStopped()) {
-                var take = attempts.deferrals.take(alone);
-                attempts.health.clear(attempts.deferrals);
+                var take = runner.deferrals.take(alone);
+                runner.reporter.health.clear(runner.deferrals);
                 outage.reset();
                 return take;
             }
         } catch (Exception error) {
-            Attempts.throwIfInterrupted(error);
-            attempts.health.set(attempts.deferrals, "database", Outage.describe(error));
+            Attempt.throwIfInterrupted(error);
+            runner.reporter.health.set(runner.deferrals, "database", Outage.describe(error));
             pollAfter(Math.max(POLL_MILLIS, outage.delayAfter(error)));
         }
         return new Deferrals.Take("idle", null);
@@ -91,11 +91,11 @@ final class Retries {
     /** Keeps trying through an outage, because an attempt that is never settled looks like a crash. */
     private void retry(Job job, Handler handler) throws InterruptedException {
         try {
-            while (!job.isSettled() && !stopping.await(job.due - System.nanoTime(), TimeUnit.NANOSECONDS)) {
-                attempts.run(List.of(job), handler);
+            while (!job.isDone() && !stopping.await(job.due - System.nanoTime(), TimeUnit.NANOSECONDS)) {
+                runner.advance(List.of(job), handler);
             }
         } finally {
-            attempts.abandon(List.of(job));
+            runner.abandon(List.of(job));
         }
     }
 

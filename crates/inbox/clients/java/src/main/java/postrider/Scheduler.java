@@ -77,7 +77,7 @@ final class Scheduler {
                     pause();
                 }
                 running++;
-                exclusive = batch.get(0).alone;
+                exclusive = batch.get(0).isAlone();
                 batch.forEach(job -> job.running = true);
                 notify(); // There may be work for the next worker too.
                 return batch;
@@ -98,22 +98,21 @@ final class Scheduler {
             job.received = System.nanoTime() - batchWaitNanos;
         }
         var first = batch.get(0);
-        if (first.full) {
+        if ("full".equals(first.step.problem())) {
             full.add(first);
         } else {
             full.remove(first);
         }
-        if (first.unreachable) {
-            first.unreachable = false;
+        if ("database".equals(first.step.problem())) {
             if (outages == 0) {
                 pause();
             }
             // The outage explains the lost connections.
-            jobs.stream().filter(job -> !job.running).forEach(job -> job.lost = false);
-        } else if (first.rejection == null) {
-            outages = 0;
+            jobs.stream().filter(job -> !job.running).forEach(job -> job.history.lost = false);
+        } else if (first.result.kind() != Result.Kind.PARKED && first.result.kind() != Result.Kind.UNPARKABLE) {
+            outages = 0; // Parking says nothing about the database.
         }
-        var settled = batch.stream().filter(Job::isSettled).toList();
+        var settled = batch.stream().filter(Job::isDone).toList();
         settled.forEach(jobs::remove);
         return settled;
     }
@@ -137,9 +136,9 @@ final class Scheduler {
             if (job.running || job.due - now > 0) {
                 blocked.add(job.key);
                 wait = job.running ? wait : Math.min(wait, job.due - now);
-            } else if (!full.isEmpty() && job.unsaved == null) {
+            } else if (!full.isEmpty() && job.step.action() != Step.Action.STORE) {
                 blocked.add(job.key);
-            } else if (job.alone && running > 0) {
+            } else if (job.isAlone() && running > 0) {
                 return Long.MAX_VALUE;
             } else if (job.tried || job.message.redelivered()) {
                 if (batch.isEmpty()) {

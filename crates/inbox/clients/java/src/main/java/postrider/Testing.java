@@ -107,7 +107,7 @@ public final class Testing {
             throws Exception {
         var job = new Job(message, null);
         var thrown = new ArrayList<Throwable>();
-        new Processor(inbox, transactions).attempts.run(List.of(job), (delivered, database) -> {
+        new Processor(inbox, transactions).runner.advance(List.of(job), (delivered, database) -> {
             try {
                 handler.handle(delivered, database);
             } catch (Exception | Error error) {
@@ -115,17 +115,27 @@ public final class Testing {
                 throw error;
             }
         });
-        if (job.outcome != null) {
-            return job.outcome;
+        var result = job.result;
+        if (job.isDone() && (thrown.isEmpty() || result.kind() == Result.Kind.HANDLED)) {
+            return job.verdict();
         }
-        if (job.unreachable && thrown.isEmpty() && Query.sqlState(job.error).matches("3F000|42883")) {
-            throw new IllegalStateException("this database has no inbox: call Testing.install first", job.error);
-        }
-        var failure = thrown.isEmpty() ? Objects.requireNonNullElse(job.rejection, job.error) : thrown.get(0);
+        var failure = thrown.isEmpty() ? ownFailure(job) : thrown.get(0);
         if (failure instanceof Error error) {
             throw error;
         }
         throw (Exception) failure;
+    }
+
+    /** Says why an attempt has failed although its handler has thrown nothing. */
+    private static Throwable ownFailure(Job job) {
+        var result = job.result;
+        if (result.kind() == Result.Kind.EARLY) {
+            return result.asRejection("early");
+        }
+        if (result.kind() == Result.Kind.OUTAGE && Query.sqlState(result.error()).matches("3F000|42883")) {
+            return new IllegalStateException("this database has no inbox: call Testing.install first", result.error());
+        }
+        return Objects.requireNonNullElse(result.error(), job.step.cause().error());
     }
 
     /** Opens a transaction on the connection, or a savepoint if the test has one open. */

@@ -125,7 +125,7 @@ class ProcessorTest {
         processor.process(message("1", 1), fail);
         var waiting = new FutureTask<>(() -> processor.process(message("2", 2), succeed));
         new Thread(waiting).start();
-        while (!"full".equals(processor.attempts.health.status().reason())) {
+        while (!"full".equals(processor.runner.reporter.health.status().reason())) {
             Thread.sleep(10);
         }
         // The waiting call repeats its store, and runDue skips the aggregate while that has locked it.
@@ -141,9 +141,9 @@ class ProcessorTest {
     private void failInABatch(Object firstSeq, Object secondSeq) throws InterruptedException {
         var jobs = List.of(job("1", firstSeq), job("2", secondSeq));
         Handler handler = (message, database) -> (message.id().equals("2") ? fail : succeed).handle(message, database);
-        processor.attempts.run(jobs, handler);
+        processor.runner.advance(jobs, handler);
         for (var job : jobs) {
-            processor.attempts.run(List.of(job), handler);
+            processor.runner.advance(List.of(job), handler);
         }
     }
 
@@ -157,7 +157,7 @@ class ProcessorTest {
     @Test
     void aFailureInABatchDoesNotMakeTheEarlierMessagesStale() throws Exception {
         failInABatch(5, 6);
-        assertEquals(List.of("2 retry", "1 process", "2 retry"), outcomes);
+        assertEquals(List.of("1 process", "2 retry"), outcomes);
     }
 
     @Test
@@ -188,9 +188,9 @@ class ProcessorTest {
         };
         var other = new FutureTask<>(() -> processor.process(message("a", null), together));
         new Thread(other).start();
-        processor.attempts.run(List.of(job("b", null)), together);
+        processor.runner.advance(List.of(job("b", null)), together);
         other.get();
-        processor.attempts.run(List.of(job("c", null), new Job(new Message("d", new byte[0]), null)), emit);
+        processor.runner.advance(List.of(job("c", null), new Job(new Message("d", new byte[0]), null)), emit);
         processor.process(message("e", null), (message, database) ->
                 Outbox.schedule(database, name, "e", "sent", "{}", DAY, Map.of("correlation_id", "own")));
         Outbox.emit(db, name, "outside", "sent", "{}");

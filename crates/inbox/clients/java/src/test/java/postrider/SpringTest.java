@@ -44,10 +44,10 @@ class SpringTest {
                         }
                     });
             for (int start = 0; start < jobs.size(); start += size) {
-                processor(plain).attempts.run(jobs.subList(start, start + size), handler);
+                processor(plain).runner.advance(jobs.subList(start, start + size), handler);
             }
             assertEquals(jobs.stream().map(job -> job.message.id()).toList(), ran);
-            assertEquals(Collections.nCopies(4, Verdict.PROCESS), jobs.stream().map(job -> job.outcome).toList());
+            assertEquals(Collections.nCopies(4, Verdict.PROCESS), jobs.stream().map(Job::verdict).toList());
         }
     }
 

@@ -2,8 +2,6 @@ package postrider;
 
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
-import java.util.Set;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadLocalRandom;
@@ -11,24 +9,24 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** Sets up the transactions of a processor, and sends its heartbeats. It is thread-safe. */
-final class Database {
+final class Calls {
     private static final Logger LOG = System.getLogger("postrider");
 
     /** postrider.inbox_heartbeat allows 20 seconds. */
     private static final int HEARTBEAT_SECONDS = 3;
 
     final Transactions transactions;
+    final Fallbacks fallbacks = new Fallbacks();
 
     private final Options options;
     private final int process = ThreadLocalRandom.current().nextInt(Integer.MAX_VALUE);
-    private final Set<String> warned = ConcurrentHashMap.newKeySet();
     private final ScheduledThreadPoolExecutor heartbeats = new ScheduledThreadPoolExecutor(1, task -> {
         var thread = new Thread(task, "postrider-heartbeat");
         thread.setDaemon(true);
         return thread;
     });
 
-    Database(Transactions transactions, Options options) {
+    Calls(Transactions transactions, Options options) {
         this.transactions = transactions;
         this.options = options;
         heartbeats.setRemoveOnCancelPolicy(true);
@@ -60,29 +58,12 @@ final class Database {
     void heartbeat() {
         try {
             var sql = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat(?) as pid";
-            var ended = call(new Query(sql, process))[0];
-            if (!ended.equals("0")) {
-                LOG.log(Level.WARNING, "terminated " + ended + " database sessions of a frozen consumer");
+            var ended = fallbacks.optional("inbox_heartbeat", () -> call(new Query(sql, process)));
+            if (ended != null && !ended[0].equals("0")) {
+                LOG.log(Level.WARNING, "terminated " + ended[0] + " database sessions of a frozen consumer");
             }
         } catch (Exception error) {
-            if (!isMissing("inbox_heartbeat", error)) {
-                LOG.log(Level.WARNING, "cannot check for frozen consumers: " + error);
-            }
-        }
-    }
-
-    /** Recognises the inbox of an earlier release, and warns once. */
-    boolean isMissing(String function, Exception error) {
-        boolean isMissing = Query.sqlState(error).equals("42883");
-        if (isMissing) {
-            warnOnce("postrider." + function + " is missing: run `postrider init --inbox`");
-        }
-        return isMissing;
-    }
-
-    void warnOnce(String text) {
-        if (warned.add(text)) {
-            LOG.log(Level.WARNING, text);
+            LOG.log(Level.WARNING, "cannot check for frozen consumers: " + error);
         }
     }
 }

@@ -1,0 +1,236 @@
+package postrider;
+
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
+import java.nio.channels.ClosedByInterruptException;
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.UUID;
+import java.util.function.BooleanSupplier;
+import java.util.stream.IntStream;
+import postrider.Progress.Rollback;
+import postrider.Progress.State;
+import postrider.RejectedException.Reason;
+import postrider.Result.Kind;
+
+/**
+ * Runs handlers in an inbox transaction, and says how that has ended for each message. It is thread-safe once
+ * configured, as long as each job has one caller at a time.
+ */
+final class Attempt {
+    private static final Logger LOG = System.getLogger("postrider");
+
+    /** For how long batches take turns after one of them had a conflict. */
+    private static final Duration TURNS = Duration.ofSeconds(30);
+    /** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
+    private static final String INTERFERENCE = "55P03|57014|42P07";
+
+    private static final String ENDED =
+            "the handler committed or rolled back, and may have written outside the transaction: ";
+
+    /** These results leave no row in the inbox that would replace the note of a started attempt. */
+    private static final List<Kind> UNCLAIMED = List.of(Kind.STALE, Kind.EARLY, Kind.MISMATCH, Kind.INVALID);
+
+    record JobResult(Job job, Result result) {}
+
+    /** Whether the loop has several workers. */
+    boolean hasWorkers;
+    BooleanSupplier isStopping = () -> false;
+
+    private final Inbox inbox;
+    private final Calls calls;
+    private final Reporter reporter;
+    private volatile long turnsUntil = System.nanoTime();
+
+    Attempt(Inbox inbox, Calls calls, Reporter reporter) {
+        this.inbox = inbox;
+        this.calls = calls;
+        this.reporter = reporter;
+    }
+
+    /** Throws unless the database accepts a claim. The trial claim is rolled back. */
+    void check(Store store) throws Exception {
+        var trial = Claim.of(inbox, new Message(UUID.randomUUID().toString(), new byte[0]), store.inOrder());
+        transact(trial, new Progress(), false, connection -> {
+            throw new Rollback();
+        });
+        store.check();
+    }
+
+    /**
+     * Returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
+     * it was not reached, or was rolled back for a shutdown or for another job.
+     */
+    List<JobResult> run(List<Job> jobs, Handler handler, Store store) throws InterruptedException {
+        var first = jobs.get(0);
+        long started = System.nanoTime();
+        List<JobResult> results;
+        try {
+            results = handle(jobs, handler, store);
+        } catch (Exception error) {
+            results = List.of(new JobResult(first, beforeHandler(error)));
+        }
+        long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
+        jobs.forEach(job -> job.nanos = nanos);
+        var result = results.isEmpty() ? Result.NONE : results.get(0).result();
+        if (result.kind() == Kind.CONFLICT && jobs.size() > 1) {
+            split(first, result.error());
+        } else if (UNCLAIMED.contains(result.kind())) {
+            try {
+                store.cancelNote(first);
+            } catch (Exception error) {
+                return List.of(new JobResult(first, beforeHandler(error)));
+            }
+        }
+        return results;
+    }
+
+    /** Claims, handles and commits. Throws if it has not reached a handler, or was interrupted. */
+    private List<JobResult> handle(List<Job> jobs, Handler handler, Store store) throws Exception {
+        var first = jobs.get(0);
+        var claim = claim(first, store);
+        boolean isConcurrent = hasWorkers || store.inOrder(); // Retries run beside even a single worker.
+        if (first.message.redelivered() && first.taken == null && !first.noted) {
+            var refusal = store.noteStart(first, claim, first.isAlone() || !isConcurrent);
+            if (refusal.isPresent()) {
+                return List.of(new JobResult(first, refusal.get()));
+            }
+        }
+        // With a copy, the handler sees the same at every attempt, and cannot change what is stored.
+        Handler observed = (message, connection) ->
+                reporter.observe(handler, store.inOrder() ? StoredProperties.copy(message) : message, connection);
+        var progress = new Progress();
+        boolean committed = false;
+        try {
+            committed = transact(claim, progress, jobs.size() > 1 && turnsUntil - System.nanoTime() > 0, it -> {
+                if (isConcurrent && isStopping.getAsBoolean()) {
+                    throw new Rollback(); // This worker has been waiting for a connection or a lock.
+                }
+                progress.handleAll(it, calls.transactions, job -> claim(job, store), jobs, observed, isStopping);
+            });
+        } catch (Exception error) {
+            if (progress.failure == null) {
+                if (jobs.size() > 1 && jobs.get(1).tried) {
+                    throwIfInterrupted(error);
+                    split(first, error);
+                    return List.of();
+                }
+                if (!progress.verdicts.contains(Verdict.PROCESS)) {
+                    throw error;
+                }
+                progress.failure = error; // The commit failed.
+                progress.state = Query.sqlState(error).matches("08...|57P..") ? State.LOST : State.OPEN;
+            }
+        }
+        if (progress.failure != null) {
+            return blame(jobs, progress);
+        }
+        return IntStream.range(0, committed ? progress.verdicts.size() : 0)
+                .mapToObj(i -> new JobResult(jobs.get(i), new Result(Kind.valueOf(progress.verdicts.get(i).name()))))
+                .toList();
+    }
+
+    /** Attributes a failure to the last claimed job, unless an earlier handler of the batch may have caused it. */
+    private List<JobResult> blame(List<Job> jobs, Progress progress) throws InterruptedException {
+        var job = jobs.get(progress.verdicts.size() - 1);
+        var result = afterHandler(progress.failure, progress.state);
+        boolean mayBeInnocent = result.kind() == Kind.FAILED && Query.sqlState(result.error()).matches(INTERFERENCE);
+        if (job != jobs.get(0) && mayBeInnocent) {
+            split(job, result.error());
+            return List.of();
+        }
+        return List.of(new JobResult(job, result));
+    }
+
+    /** Throws {@link RejectedException} if the message cannot be claimed. */
+    private Claim claim(Job job, Store store) {
+        var claim = Claim.of(inbox, job.message, store.inOrder());
+        return job.taken == null ? claim : claim.forRetry(job.taken);
+    }
+
+    /** Claims a message in a new transaction and runs the work. Returns whether it committed. */
+    private boolean transact(Claim claim, Progress progress, boolean takeTurn, Transactions.Work work)
+            throws Exception {
+        boolean wasReadCommitted = calls.fallbacks.readCommitted();
+        var setup = calls.setup(wasReadCommitted) + (takeTurn ? batchLock() : "") + Progress.GUARD;
+        try {
+            calls.transactions.run(connection -> {
+                var verdict = claim.query().after(setup).fetch(connection)[0];
+                reporter.databaseWorks();
+                // An implementation of Transactions may repeat the transaction by itself.
+                progress.verdicts.clear();
+                progress.failure = null;
+                progress.verdicts.add(Verdict.parse(verdict));
+                work.run(connection);
+            });
+            return true;
+        } catch (Rollback expected) {
+            return false;
+        } catch (Exception error) {
+            if (!progress.verdicts.isEmpty() || !calls.fallbacks.adapt(error, wasReadCommitted)) {
+                throw error;
+            }
+        }
+        return transact(claim, progress, takeTurn, work);
+    }
+
+    /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
+    private void split(Job job, Throwable error) {
+        LOG.log(Level.WARNING, "the batch with " + job + " failed, so its messages are handled singly: " + error);
+        if (Query.isConflict(error)) {
+            // Concurrent batches that update the same rows would deadlock again and again.
+            turnsUntil = System.nanoTime() + TURNS.toNanos();
+        }
+    }
+
+    /** Waits for the other batches of this consumer that have taken this lock, in any process. */
+    private String batchLock() {
+        var name = HexFormat.of().formatHex(inbox.consumer().getBytes(StandardCharsets.UTF_8));
+        return "select pg_advisory_xact_lock(1886352245, hashtext('" + name + "'));";
+    }
+
+    /** Classifies an error of the claim. */
+    private static Result beforeHandler(Exception error) throws InterruptedException {
+        throwIfInterrupted(error);
+        if (error instanceof Claim.MustDefer) {
+            return new Result(Kind.BEHIND);
+        } else if (error instanceof RejectedException rejection) {
+            var kind = switch (rejection.reason()) {
+                case EARLY -> Kind.EARLY;
+                case MISMATCH -> Kind.MISMATCH;
+                default -> Kind.INVALID;
+            };
+            return new Result(kind, rejection.getMessage(), null);
+        } else if (Query.isAboutTheMessage(error)) {
+            return new Result(Kind.INVALID, Query.describe(error), null);
+        }
+        return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.OUTAGE, Outage.describe(error), error);
+    }
+
+    /** Classifies an error of the handler or the commit. */
+    private static Result afterHandler(Throwable error, State state) throws InterruptedException {
+        throwIfInterrupted(error);
+        var text = Query.describe(error);
+        if (state == State.ENDED) {
+            // Another attempt could repeat what the handler wrote outside the transaction.
+            return new Result(Kind.POISON, ENDED + text, error);
+        } else if (state == State.LOST) {
+            return new Result(Kind.LOST, text, error);
+        } else if (error instanceof RejectedException own) {
+            boolean isFinal = own.reason() == Reason.POISON || own.reason() == Reason.MISMATCH;
+            return new Result(isFinal ? Kind.POISON : Kind.FAILED, text, error);
+        }
+        return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.FAILED, text, error);
+    }
+
+    /** Recognises an interrupt, also if a handler or a driver has wrapped it. */
+    static void throwIfInterrupted(Throwable error) throws InterruptedException {
+        if (Thread.interrupted() || Query.causes(error).anyMatch(cause -> cause instanceof InterruptedException
+                || cause instanceof ClosedByInterruptException)) {
+            throw error instanceof InterruptedException own ? own
+                    : (InterruptedException) new InterruptedException().initCause(error);
+        }
+    }
+}
