@@ -14,24 +14,34 @@
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
 mod attempt;
-mod attempt_result;
 mod batch;
 mod claim;
 mod compat;
 mod connect;
+mod connections;
 mod counters;
+#[cfg(test)]
+mod decisions;
 mod deferred;
 mod event;
+mod fallbacks;
+mod gap;
 mod handle;
+mod job;
 mod liveness;
 mod outcome;
 mod parking;
+mod policy;
+mod reporter;
+mod result;
 mod retry;
+mod runner;
 mod scheduler;
 mod session;
 mod status;
+mod step;
+mod store;
 mod transaction;
-mod worker;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -53,8 +63,10 @@ pub use status::{Health, NotReady, Status};
 
 use crate::inbox::Inbox;
 use deferred::Dispatcher;
+use fallbacks::Fallbacks;
 use liveness::Liveness;
-use outcome::Listener;
+use policy::Policy;
+use reporter::Reporter;
 use scheduler::Batches;
 use session::{End, Session};
 
@@ -144,8 +156,9 @@ impl Settings {
 struct Shared<C, H> {
     settings: Settings,
     batches: Batches,
-    retry_for: Option<Duration>,
-    listener: Option<Listener>,
+    policy: Policy,
+    reporter: Reporter,
+    fallbacks: Fallbacks,
     inbox: Inbox,
     connect: C,
     handler: H,
@@ -247,8 +260,9 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         Self(Arc::new(Shared {
             settings,
             batches: Batches { size: 1, wait: Duration::ZERO },
-            retry_for: None,
-            listener: None,
+            policy: Policy::Parking,
+            reporter: Reporter::new(Arc::clone(&metrics)),
+            fallbacks: Fallbacks::default(),
             inbox,
             connect,
             handler,
@@ -283,7 +297,7 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     /// processes of a consumer need this option, because one without it would overtake the stored messages.
     #[must_use]
     pub fn retry_for(mut self, duration: Duration) -> Self {
-        self.unshared().retry_for = Some(duration.min(LONGEST));
+        self.unshared().policy = Policy::Deferring { retry_for: duration.min(LONGEST) };
         self
     }
 
@@ -295,7 +309,7 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         mut self,
         listener: impl Fn(&Event, Outcome, Duration) + Send + Sync + 'static,
     ) -> Self {
-        self.unshared().listener = Some(Box::new(listener));
+        self.unshared().reporter.listener = Some(Box::new(listener));
         self
     }
 
@@ -322,7 +336,7 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let _stop_on_drop = StopOnDrop(&self.0);
         let mut retries = JoinSet::new();
-        if self.0.retry_for.is_some() {
+        if self.0.policy.defers() {
             retries.spawn(Dispatcher::new(Arc::clone(&self.0)).run());
         }
         let stop = async {

@@ -7,20 +7,19 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tokio::select;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 use tracing::{Instrument as _, Span};
 
 use super::Shared;
-use super::attempt_result::AttemptResult;
 use super::claim::{Claim, Claimed};
 use super::connect::{Connect, Database, describe};
 use super::event::Event;
 use super::handle::{Handle, HandleError};
-use super::liveness::Start;
+use super::job::Job;
 use super::outcome::Outcome;
-use super::parking::Reason;
+use super::result::StepResult;
 use super::transaction::{State, commit, is_conflict, roll_back, sqlstate};
 use crate::error::Error;
 use crate::inbox::Verdict;
@@ -48,7 +47,7 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         self.with_heartbeats(attempt).await
     }
 
-    pub(super) async fn with_heartbeats<T>(&self, attempt: impl Future<Output = T>) -> T {
+    async fn with_heartbeats<T>(&self, attempt: impl Future<Output = T>) -> T {
         select! {
             biased;
             result = attempt => result,
@@ -56,70 +55,114 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         }
     }
 
-    /// Makes an attempt at a message from the broker. For a redelivery, the attempt counts even if the process dies.
-    pub(super) async fn attempt_delivery(
+    /// Makes an attempt at one message. It waits for a turn unless it is given one, and leaves that in `turn`. A
+    /// connection that can be reused is left in `idle`.
+    pub(super) async fn attempt(
         &self,
-        event: &Event,
-        database: &mut Database,
-        alone: bool,
-    ) -> AttemptResult {
-        if self.settings.check_sequence && event.has_invalid_sequence() {
-            let error = "its aggregate_seq is not a whole number of 64 bits".to_owned();
-            return AttemptResult::Permanent(Reason::Poison, error);
+        job: &mut Job,
+        idle: &mut Option<Database>,
+        turn: &mut Option<Turn>,
+    ) -> StepResult {
+        if let Some(defect) = self.defect(job) {
+            return defect;
         }
-        let claim = self.claim_for(event);
-        if event.redelivered {
+        let mut database = match self.take_database(idle).await {
+            Ok(database) => database,
+            Err(error) => return StepResult::Outage(describe(&*error)),
+        };
+        if turn.is_none() {
+            *turn = Some(self.turn(job.history.alone).await);
+        }
+        let (started, limit) = (Instant::now(), self.settings.handle_limit);
+        let attempt = async {
+            match &job.taken {
+                Some(taken) => {
+                    self.transact(&job.event, &Claim::for_retry(taken, &job.event.body), &mut database).await
+                }
+                None => self.attempt_delivery(job, &mut database).await,
+            }
+        };
+        let result = self.with_heartbeats(Box::pin(timeout(limit, attempt))).await;
+        job.duration = started.elapsed();
+        let Ok(result) = result else {
+            // Dropping the connection aborts its transaction.
+            return StepResult::Failed {
+                error: format!("it was not handled within {limit:?}"),
+                is_unique_violation: false,
+            };
+        };
+        if !matches!(result, StepResult::Lost(_) | StepResult::Outage(_)) {
+            *idle = Some(database);
+        }
+        result
+    }
+
+    /// Finds what keeps a message from being claimed at all.
+    fn defect(&self, job: &Job) -> Option<StepResult> {
+        if let Some(which) = job.event.not_utf8() {
+            Some(StepResult::BadProperty(format!("not UTF-8, in hexadecimal digits: {which}")))
+        } else if self.settings.check_sequence && job.event.has_invalid_sequence() {
+            Some(StepResult::Invalid("its aggregate_seq is not a whole number of 64 bits".to_owned()))
+        } else {
+            job.taken.as_ref()?.defect.clone().map(StepResult::Invalid)
+        }
+    }
+
+    /// Makes an attempt at a message from the broker. For a redelivery, the attempt counts even if the process dies.
+    async fn attempt_delivery(&self, job: &Job, database: &mut Database) -> StepResult {
+        let claim = self.claim_for(&job.event);
+        if job.event.redelivered {
+            // Deferred messages are retried beside the only worker.
+            let alone = job.history.alone || (self.settings.workers == 1 && !claim.in_order);
             match self.note_start(database, &claim, alone).await {
                 // The claim reports an unusable id.
-                Ok(Start::Now) | Err(Error::Argument(_)) => {}
-                Ok(Start::Alone) => return AttemptResult::Alone,
-                Ok(Start::Defer) => return AttemptResult::Defer,
-                Ok(Start::Exhausted(parking)) => return AttemptResult::Exhausted(parking),
-                Err(error) => return AttemptResult::Outage(describe(&error)),
+                Ok(None) | Err(Error::Argument(_)) => {}
+                Ok(Some(refusal)) => return refusal,
+                Err(error) => return StepResult::Outage(describe(&error)),
             }
         }
-        self.attempt(event, &claim, database).await
+        let result = self.transact(&job.event, &claim, database).await;
+        match result {
+            StepResult::Settled(Outcome::Stale) | StepResult::Early | StepResult::Invalid(_) => {
+                if let Err(error) = self.cancel_note(database, claim.id).await {
+                    return StepResult::Outage(describe(&error));
+                }
+            }
+            // The row of a completed id has no note.
+            StepResult::Settled(_) | StepResult::Mismatch => {
+                self.liveness.noted().remove(claim.id);
+            }
+            _ => {}
+        }
+        result
     }
 
     /// Claims, handles and commits, or rolls back.
-    pub(super) async fn attempt(
-        &self,
-        event: &Event,
-        claim: &Claim<'_>,
-        database: &mut Database,
-    ) -> AttemptResult {
-        let metrics = &self.metrics;
+    async fn transact(&self, event: &Event, claim: &Claim<'_>, database: &mut Database) -> StepResult {
         let transaction = match database.begin_claim(&self.inbox, claim, false).await {
-            Ok((_, Claimed::Defer)) => return AttemptResult::Defer,
+            Ok((_, Claimed::Defer)) => return StepResult::Behind,
             Ok((transaction, Claimed::Verdict(Verdict::Process))) => transaction,
             Ok((_, Claimed::Verdict(Verdict::Duplicate))) => {
-                return AttemptResult::Settled(Outcome::Duplicate);
+                return StepResult::Settled(Outcome::Duplicate);
             }
-            Ok((_, Claimed::Verdict(Verdict::Stale))) => return AttemptResult::Stale,
-            Ok((_, Claimed::Verdict(Verdict::Early))) => {
-                metrics.early.increment();
-                return AttemptResult::Early;
-            }
-            Ok((_, Claimed::Verdict(Verdict::Mismatch))) => {
-                metrics.mismatches.increment();
-                let error = "its id was completed with other content".to_owned();
-                return AttemptResult::Permanent(Reason::Mismatch, error);
-            }
+            Ok((_, Claimed::Verdict(Verdict::Stale))) => return StepResult::Settled(Outcome::Stale),
+            Ok((_, Claimed::Verdict(Verdict::Early))) => return StepResult::Early,
+            Ok((_, Claimed::Verdict(Verdict::Mismatch))) => return StepResult::Mismatch,
             Err(error @ (Error::Argument(_) | Error::TwoPhase(_))) => {
-                return AttemptResult::Permanent(Reason::Poison, describe(&error));
+                return StepResult::Invalid(describe(&error));
             }
-            Err(error) if is_conflict(&error) => return AttemptResult::Conflict(describe(&error)),
-            Err(error) => return AttemptResult::Outage(describe(&error)),
+            Err(error) if is_conflict(&error) => return StepResult::Conflict(describe(&error)),
+            Err(error) => return StepResult::Outage(describe(&error)),
         };
         let (error, state) = match self.call_handler(event, &transaction).await {
             Ok(()) => match commit(transaction).await {
-                Ok(()) => return AttemptResult::Settled(Outcome::Process),
+                Ok(()) => return StepResult::Settled(Outcome::Process),
                 // After a connection error the outcome is unknown, and the next claim reveals it.
                 Err((error, state)) => (HandleError::from(error), state),
             },
             Err(error) => (error, roll_back(transaction).await),
         };
-        self.classify(error, state)
+        after_handler(&error, state)
     }
 
     /// Runs the handler in its span. A panic fails only this message.
@@ -144,34 +187,23 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         let result = result.unwrap_or_else(|panic| Err(HandleError::transient(Panic::of(&*panic))));
         result.inspect_err(|error| trace_failure(&span, event, error))
     }
+}
 
-    /// The result of an attempt that has exceeded `handle_limit`.
-    pub(super) fn too_slow(&self) -> AttemptResult {
-        AttemptResult::Failed(format!("it was not handled within {:?}", self.settings.handle_limit))
-    }
-
-    /// Decides what a handler's failure means, given the state in which it left the transaction.
-    pub(super) fn classify(&self, error: HandleError, state: State) -> AttemptResult {
-        match error {
-            // Another attempt could repeat what the handler wrote outside the transaction.
-            _ if state == State::Ended => {
-                let ended =
-                    "the handler committed or rolled back, and may have written outside the transaction";
-                AttemptResult::Permanent(Reason::Poison, format!("{ended}: {}", describe(&error)))
-            }
-            _ if state == State::Lost => AttemptResult::Lost(describe(&error)),
-            HandleError::Poison(error) => AttemptResult::Permanent(Reason::Poison, describe(&*error)),
-            HandleError::Transient(error) if is_conflict(&*error) => {
-                AttemptResult::Conflict(describe(&*error))
-            }
-            HandleError::Transient(error) => {
-                let code = error.downcast_ref().and_then(tokio_postgres::Error::code);
-                if code == Some(&SqlState::UNIQUE_VIOLATION) {
-                    self.metrics.unique_violations.increment();
-                }
-                AttemptResult::Failed(describe(&*error))
-            }
+/// Classifies a handler's failure, given the state in which it left the transaction.
+pub(super) fn after_handler(failure: &HandleError, state: State) -> StepResult {
+    let (HandleError::Transient(source) | HandleError::Poison(source)) = failure;
+    let error = describe(&**source);
+    let is_unique_violation = sqlstate(failure) == SqlState::UNIQUE_VIOLATION.code();
+    match (state, failure) {
+        // Another attempt could repeat what the handler wrote outside the transaction.
+        (State::Ended, _) => {
+            let ended = "the handler committed or rolled back, and may have written outside the transaction";
+            StepResult::Poison { error: format!("{ended}: {error}"), is_unique_violation }
         }
+        (State::Lost, _) => StepResult::Lost(error),
+        (State::Open, HandleError::Poison(_)) => StepResult::Poison { error, is_unique_violation },
+        (State::Open, _) if is_conflict(failure) => StepResult::Conflict(error),
+        (State::Open, _) => StepResult::Failed { error, is_unique_violation },
     }
 }
 

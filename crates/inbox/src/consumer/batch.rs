@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::attempt_result::AttemptResult;
+use super::attempt::after_handler;
 use super::claim::{Claimed, declare_claims};
 use super::connect::{BoxError, Connect, Database, describe};
-use super::deferred::Deferral;
 use super::handle::{Handle, HandleError};
 use super::outcome::Outcome;
+use super::result::StepResult;
+use super::runner::Runner;
 use super::scheduler::Delivery;
 use super::transaction::{State, claim_next, commit, is_conflict, roll_back, sqlstate};
-use super::worker::Worker;
 use crate::error::Error;
 use crate::inbox::Verdict;
 
@@ -38,7 +38,7 @@ pub(super) enum BatchEnd {
     Outage,
 }
 
-impl<C: Connect, H: Handle> Worker<C, H> {
+impl<C: Connect, H: Handle> Runner<C, H> {
     /// A connection that can be reused is left in `idle`.
     pub(super) async fn work_on_batch(self, batch: &mut [Delivery], idle: &mut Option<Database>) -> BatchEnd {
         batch[0].batchable = false;
@@ -74,21 +74,22 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
                 return Err(error.into());
             }
-            let result = shared.classify(error, state);
-            match result {
-                AttemptResult::Lost(_) => batch[index].lost = true,
-                AttemptResult::Conflict(_) => self.take_turns(),
-                _ => {}
+            let result = after_handler(&error, state);
+            if matches!(result, StepResult::Conflict(_)) {
+                self.take_turns();
             }
-            batch[index].duration = share;
-            let aggregate = batch[index].event.aggregate();
-            let is_first = batch[..index].iter().all(|earlier| earlier.event.aggregate() != aggregate);
-            // If this finds the message completed by another process, so does its next claim.
-            self.record_result(&mut batch[index], &mut database, result, is_first).await?;
+            // The step is performed in the message's own turn. It would otherwise overtake the earlier messages of its
+            // aggregate, which were rolled back with it.
+            batch[index].job.duration = share;
+            shared.decide(&mut batch[index].job, &result);
             outcomes.clear();
+            if state == State::Lost {
+                return Ok(());
+            }
         }
-        for (delivery, outcome) in batch.iter().zip(outcomes) {
-            shared.report(&delivery.event, *outcome, share);
+        for (delivery, outcome) in batch.iter_mut().zip(outcomes) {
+            delivery.job.duration = share;
+            shared.decide(&mut delivery.job, &StepResult::Settled(*outcome));
         }
         *idle = Some(database);
         Ok(())
@@ -105,7 +106,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
         let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
         let started = Instant::now();
         let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.event)).collect();
+        let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
         let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
         let (transaction, mut claimed) =
             timeout(limit, database.begin_claim(&shared.inbox, &claims[0], take_turn)).await??;
@@ -117,7 +118,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
             return Err(error.into());
         }
         for (index, delivery) in batch.iter_mut().enumerate() {
-            let event = &delivery.event;
+            let event = &delivery.job.event;
             if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
                 if index == 0 {
                     return Ok(None);
@@ -136,7 +137,7 @@ impl<C: Connect, H: Handle> Worker<C, H> {
                 };
             }
             let Claimed::Verdict(verdict) = claimed else {
-                delivery.deferral = Some(Deferral::default());
+                shared.decide(&mut delivery.job, &StepResult::Behind);
                 break;
             };
             outcomes.push(match verdict {

@@ -5,6 +5,7 @@ use tokio_postgres::types::Type;
 
 use super::Shared;
 use super::event::Event;
+use super::job::Taken;
 use crate::error::Error;
 use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
 
@@ -42,7 +43,7 @@ impl Claimed {
 impl<C, H> Shared<C, H> {
     /// Returns the claim for a message that the broker has delivered.
     pub(super) fn claim_for<'a>(&self, event: &'a Event) -> Claim<'a> {
-        let (in_order, aggregate) = (self.retry_for.is_some(), event.aggregate());
+        let (in_order, aggregate) = (self.policy.defers(), event.aggregate());
         let seq = event.aggregate_seq.filter(|_| self.settings.check_sequence && aggregate.is_some());
         let aggregate = match seq {
             Some(_) => aggregate,
@@ -53,7 +54,21 @@ impl<C, H> Shared<C, H> {
     }
 }
 
-impl Claim<'_> {
+impl<'a> Claim<'a> {
+    /// Returns the claim for a retry, which uses the names under which the message was stored.
+    pub(super) fn for_retry(taken: &'a Taken, body: &'a [u8]) -> Self {
+        let Taken { message_id: id, source, aggregate, seq, number, .. } = taken;
+        Self {
+            id,
+            source,
+            body,
+            aggregate: aggregate.clone(),
+            seq: *seq,
+            in_order: true,
+            taken: Some(*number),
+        }
+    }
+
     /// Makes the claim in one round trip.
     pub(super) async fn make(&self, inbox: &Inbox, transaction: &Transaction<'_>) -> Result<Claimed, Error> {
         let hash = content_sha256(self.body);

@@ -2,20 +2,18 @@
 
 use std::collections::HashSet;
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
-use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::claim::Claim;
 use super::connect::{BoxError, Connect, Database, describe};
-use super::parking::{Parking, Reason};
+use super::result::StepResult;
 use super::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
-use crate::inbox::Parameters;
+use crate::inbox::{Failed, Parameters};
 
 /// An attempt that takes longer than this sends heartbeats.
 const SLOW: Duration = Duration::from_secs(1);
@@ -31,20 +29,11 @@ pub(super) struct Liveness {
     pub(super) process: i32,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
-    warned: AtomicBool,
-}
-
-/// The verdict of `postrider.inbox_start_attempt` or `postrider.inbox_start_in_order`.
-pub(super) enum Start {
-    Now,
-    Alone,
-    Exhausted(Parking),
-    Defer,
 }
 
 impl Liveness {
     pub(super) fn new() -> Self {
-        Self { process: fastrand::i32(0..), noted: Mutex::default(), warned: AtomicBool::new(false) }
+        Self { process: fastrand::i32(0..), noted: Mutex::default() }
     }
 
     pub(super) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
@@ -53,16 +42,16 @@ impl Liveness {
 }
 
 impl<C: Connect, H> Shared<C, H> {
-    /// Makes the attempt count even if the process dies.
+    /// Makes the attempt count even if the process dies. Returns a result if the handler must not run.
     pub(super) async fn note_start(
         &self,
         database: &mut Database,
         claim: &Claim<'_>,
         alone: bool,
-    ) -> Result<Start, Error> {
+    ) -> Result<Option<StepResult>, Error> {
         let id = claim.id;
         if self.liveness.noted().contains(id) {
-            return Ok(Start::Now);
+            return Ok(None);
         }
         self.set_baseline(database, claim).await?;
         let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
@@ -74,19 +63,20 @@ impl<C: Connect, H> Shared<C, H> {
         let consumer = self.inbox.consumer();
         let parameters: &Parameters<'_> =
             &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
-        let Some(row) = self.call(database, call, parameters).await? else { return Ok(Start::Now) };
+        let Some(row) = self.fallbacks.optional(database.call(call, parameters).await)? else {
+            return Ok(None);
+        };
         Ok(match row.try_get("verdict")? {
-            "alone" => Start::Alone,
-            "defer" => Start::Defer,
-            "exhausted" => Start::Exhausted(Parking {
-                reason: Reason::Exhausted,
-                error: row.try_get("last_error")?,
-                attempts: row.try_get("attempts")?,
-                first_failed_at: row.try_get("first_failed_at")?,
-            }),
+            "alone" => Some(StepResult::Suspect),
+            "defer" => Some(StepResult::Behind),
+            "exhausted" => {
+                let counted =
+                    Failed { attempts: row.try_get("attempts")?, first_at: row.try_get("first_failed_at")? };
+                Some(StepResult::Crashed(row.try_get("last_error")?, counted))
+            }
             _ => {
                 self.liveness.noted().insert(id.to_owned());
-                Start::Now
+                None
             }
         })
     }
@@ -94,7 +84,9 @@ impl<C: Connect, H> Shared<C, H> {
     pub(super) async fn cancel_note(&self, database: &mut Database, id: &str) -> Result<(), Error> {
         if self.liveness.noted().contains(id) {
             let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
-            self.call(database, call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await?;
+            self.fallbacks.optional(
+                database.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await,
+            )?;
             self.liveness.noted().remove(id);
         }
         Ok(())
@@ -138,30 +130,12 @@ impl<C: Connect, H> Shared<C, H> {
             None => self.database().await?,
         };
         let call = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat($1) as pid";
-        let row = self.call(&mut database, call, &[(&self.liveness.process, Type::INT4)]).await?;
+        let row =
+            self.fallbacks.optional(database.call(call, &[(&self.liveness.process, Type::INT4)]).await)?;
         if let Some(sessions @ 1..) = row.map(|row| row.try_get::<_, i64>(0)).transpose()? {
             tracing::warn!(sessions, "terminated the database sessions of a frozen consumer");
         }
         *idle = Some(database);
         Ok(())
-    }
-
-    /// Calls a function in a transaction of its own. Returns `None` if the inbox is too old to have it.
-    async fn call(
-        &self,
-        database: &mut Database,
-        call: &str,
-        parameters: &Parameters<'_>,
-    ) -> Result<Option<Row>, Error> {
-        match database.call(call, parameters).await {
-            Ok(row) => Ok(Some(row)),
-            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_FUNCTION) => {
-                if !self.liveness.warned.swap(true, Ordering::Relaxed) {
-                    tracing::warn!("crashes and freezes are not detected: run `postrider init --inbox`");
-                }
-                Ok(None)
-            }
-            Err(error) => Err(error.into()),
-        }
     }
 }

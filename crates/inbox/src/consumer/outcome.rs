@@ -1,11 +1,6 @@
 //! The result of an attempt, as it is reported to the application.
 
 use std::fmt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
-
-use super::Shared;
-use super::event::Event;
 
 /// What became of a message. See [`Consumer::on_outcome`](super::Consumer::on_outcome).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -57,41 +52,5 @@ impl Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
-    }
-}
-
-pub(super) type Listener = Box<dyn Fn(&Event, Outcome, Duration) + Send + Sync>;
-
-impl<C, H> Shared<C, H> {
-    /// Counts an outcome and passes it to the application's listener.
-    pub(super) fn report(&self, event: &Event, outcome: Outcome, duration: Duration) {
-        let (metrics, message_id) = (&self.metrics, &event.message_id);
-        match outcome {
-            Outcome::Process => metrics.handled.increment(),
-            Outcome::Duplicate => metrics.duplicates.increment(),
-            Outcome::Stale => {
-                metrics.stale.increment();
-                tracing::warn!(
-                    message_id,
-                    aggregate = event.aggregate(),
-                    seq = event.aggregate_seq,
-                    "the message is stale and was not handled: its aggregate is already past its sequence number"
-                );
-            }
-            Outcome::Retry => metrics.retries.increment(),
-            Outcome::Poison
-            | Outcome::Exhausted
-            | Outcome::Mismatch
-            | Outcome::Early
-            | Outcome::BadProperty => metrics.parked.increment(),
-            // A message is counted when it is stored, which other outcomes can also follow.
-            Outcome::Deferred => {}
-            Outcome::Stopped => metrics.stopped.increment(),
-        }
-        if let Some(listener) = &self.listener
-            && catch_unwind(AssertUnwindSafe(|| listener(event, outcome, duration))).is_err()
-        {
-            tracing::error!(message_id, aggregate = event.aggregate(), "the outcome listener panicked");
-        }
     }
 }

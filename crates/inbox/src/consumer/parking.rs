@@ -19,23 +19,12 @@ use super::{REQUEST_TIMEOUT, Settings};
 
 /// The reason and failure history recorded on a parked message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Parking {
+pub(super) struct Rejection {
     pub(super) reason: Reason,
     pub(super) error: String,
     pub(super) attempts: i32,
-    pub(super) first_failed_at: SystemTime,
-}
-
-impl Parking {
-    /// Describes a message whose properties are not valid UTF-8.
-    pub(super) fn bad_property(which: &str) -> Self {
-        Self::without_attempt(Reason::BadProperty, format!("not UTF-8, in hexadecimal digits: {which}"))
-    }
-
-    /// Describes a message that is parked although the handler has not failed on it.
-    pub(super) fn without_attempt(reason: Reason, error: String) -> Self {
-        Self { reason, error, attempts: 0, first_failed_at: SystemTime::now() }
-    }
+    /// This is `None` if the inbox has counted no failure.
+    pub(super) first_failed_at: Option<SystemTime>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +63,7 @@ impl ParkingPublisher {
         settings: &Settings,
         consumer: &str,
         event: &Event,
-        parking: &Parking,
+        rejection: &Rejection,
     ) -> Result<(), BoxError> {
         let mut cached = self.channel.lock().await;
         // The channel is kept only on success. After a failure, a late confirm could be taken for the next
@@ -88,7 +77,7 @@ impl ParkingPublisher {
             let key = ShortString::try_new(settings.parking_key.as_str())?;
             let options = BasicPublishOptions { mandatory: true, immediate: false };
             let frame_max = connection.configuration().frame_max() as usize;
-            let properties = properties_within(frame_max, settings, consumer, event, parking);
+            let properties = properties_within(frame_max, settings, consumer, event, rejection);
             let confirm = channel.basic_publish(exchange, key, options, &event.body, properties).await?;
             match confirm.await? {
                 Confirmation::Ack(None) => Ok(()),
@@ -118,13 +107,14 @@ fn properties_within(
     settings: &Settings,
     consumer: &str,
     event: &Event,
-    parking: &Parking,
+    rejection: &Rejection,
 ) -> BasicProperties {
-    let whole = properties(settings, consumer, event, parking);
+    let whole = properties(settings, consumer, event, rejection);
     if header_frame_bytes(&whole) <= frame_max {
         return whole;
     }
-    let brief = properties(settings, consumer, event, &Parking { error: String::new(), ..parking.clone() });
+    let brief =
+        properties(settings, consumer, event, &Rejection { error: String::new(), ..rejection.clone() });
     if header_frame_bytes(&brief) <= frame_max {
         return brief;
     }
@@ -195,15 +185,20 @@ const PARKING_HEADERS: [&str; 8] = [
 /// Returns the original properties plus the parking headers. It omits `expiration`, which would delete the
 /// parked copy, `CC`, which would route extra copies, and `user_id`, which the broker accepts only from that
 /// user.
-fn properties(settings: &Settings, consumer: &str, event: &Event, parking: &Parking) -> BasicProperties {
+fn properties(settings: &Settings, consumer: &str, event: &Event, rejection: &Rejection) -> BasicProperties {
     let text = |text: &str| AMQPValue::LongString(LongString::from(text));
     let mut headers = event.properties.headers().as_ref().map(FieldTable::inner).cloned().unwrap_or_default();
     headers.remove("CC");
-    let since = parking.first_failed_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let since = rejection
+        .first_failed_at
+        .unwrap_or_else(SystemTime::now)
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
     let values = [
-        text(parking.reason.outcome().as_str()),
-        text(truncate(&parking.error)),
-        AMQPValue::LongInt(parking.attempts),
+        text(rejection.reason.outcome().as_str()),
+        text(truncate(&rejection.error)),
+        AMQPValue::LongInt(rejection.attempts),
         AMQPValue::Timestamp(since),
         text(consumer),
         text(&settings.queue),
@@ -262,13 +257,13 @@ mod tests {
         let with_more =
             original.clone().with_headers(headers).with_expiration(text("60000")).with_user_id(text("shop"));
         let event = event(with_more);
-        let parking = Parking {
+        let rejection = Rejection {
             reason: Reason::Poison,
             error: "it cannot be read".to_owned(),
             attempts: 1,
-            first_failed_at: UNIX_EPOCH,
+            first_failed_at: Some(UNIX_EPOCH),
         };
-        let parked = properties(&Settings::new("q"), "w", &event, &parking);
+        let parked = properties(&Settings::new("q"), "w", &event, &rejection);
         let headers = parked.headers().clone().expect("headers");
         assert!(headers.contains_key("aggregate_type") && headers.contains_key("inbox_parked_reason"));
         assert!(!headers.contains_key("CC"));
@@ -281,14 +276,14 @@ mod tests {
         headers.insert(ShortString::from("large"), AMQPValue::LongString("x".repeat(4000).into()));
         let event = event(BasicProperties::default().with_headers(headers.clone()));
         let settings = Settings::new("q");
-        let parking = Parking {
+        let rejection = Rejection {
             reason: Reason::Poison,
             error: "why ".repeat(250),
             attempts: 1,
-            first_failed_at: UNIX_EPOCH,
+            first_failed_at: Some(UNIX_EPOCH),
         };
         let names = |frame_max| {
-            let parked = properties_within(frame_max, &settings, "w", &event, &parking);
+            let parked = properties_within(frame_max, &settings, "w", &event, &rejection);
             assert!(header_frame_bytes(&parked) <= frame_max);
             let parked = parked.headers().clone().expect("headers");
             assert_eq!(parked.inner().get("large"), headers.inner().get("large"));

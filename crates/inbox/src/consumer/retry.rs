@@ -27,37 +27,35 @@ const SHORTEST: Duration = Duration::from_millis(10);
 impl Retry {
     /// Returns the delay after `failures` consecutive failures.
     pub(super) fn delay(&self, failures: u32) -> Duration {
+        self.pause(failures).jittered()
+    }
+
+    /// Like [`Self::delay`], but does not apply the jitter yet.
+    pub(super) fn pause(&self, failures: u32) -> Pause {
         let doublings = failures.saturating_sub(1).min(20);
-        let delay = self.first.saturating_mul(1 << doublings).min(self.max);
-        let spread = self.jitter.clamp(0.0, 1.0) * (2.0 * fastrand::f64() - 1.0);
-        Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread)).unwrap_or(delay).max(SHORTEST)
+        Pause {
+            base: self.first.saturating_mul(1 << doublings).min(self.max).max(SHORTEST),
+            jitter: self.jitter,
+        }
     }
 }
 
-/// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
-const CONFLICTS_BEFORE_ALONE: u32 = 5;
-
-/// Further conflicts count as failures, so that a handler that always causes one is given up in the end.
-const FREE_CONFLICTS: u32 = 50;
-
-const AFTER_CONFLICT: Retry =
-    Retry { first: Duration::from_millis(10), max: Duration::from_millis(500), jitter: 0.2 };
-
-/// The number of a message's tries that ended in a serialization failure or a deadlock.
+/// A delay whose random part has not been chosen yet.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Conflicts(u32);
+pub(super) struct Pause {
+    pub(super) base: Duration,
+    jitter: f64,
+}
 
-impl Conflicts {
-    /// Counts a conflict. Returns the pause before the next try, or `None` if it must be treated as a failure.
-    pub(super) fn count(&mut self) -> Option<Duration> {
-        (self.0 < FREE_CONFLICTS).then(|| {
-            self.0 += 1;
-            AFTER_CONFLICT.delay(self.0)
-        })
+impl Pause {
+    pub(super) const fn exactly(base: Duration) -> Self {
+        Self { base, jitter: 0.0 }
     }
 
-    pub(super) fn must_run_alone(self) -> bool {
-        self.0 >= CONFLICTS_BEFORE_ALONE
+    pub(super) fn jittered(self) -> Duration {
+        let spread = self.jitter.clamp(0.0, 1.0) * (2.0 * fastrand::f64() - 1.0);
+        let delay = Duration::try_from_secs_f64(self.base.as_secs_f64() * (1.0 + spread));
+        delay.unwrap_or(self.base).max(SHORTEST.min(self.base))
     }
 }
 

@@ -9,10 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::deferred::Deferral;
 use super::event::Event;
-use super::parking::Parking;
-use super::retry::Conflicts;
+use super::job::Job;
 use super::status::Problem;
 
 /// The limits of a batch. A size of 1 turns batches off.
@@ -22,9 +20,6 @@ pub(super) struct Batches {
     pub(super) wait: Duration,
 }
 
-/// How often an early message is retried, in case another process has handled its predecessors.
-const EARLY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The unit of ordering: an aggregate, or the delivery tag of a message without one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Key {
@@ -32,69 +27,42 @@ pub(super) enum Key {
     Alone(u64),
 }
 
-/// An unacknowledged message and its retry state.
+/// An unacknowledged message.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Delivery {
     pub(super) tag: u64,
-    pub(super) event: Arc<Event>,
+    pub(super) job: Job,
     /// When the message was received.
     pub(super) since: Instant,
-    /// The earliest time of the next attempt.
-    pub(super) not_before: Instant,
     /// When a claim first returned `early`.
     pub(super) early_since: Option<Instant>,
-    /// Set once the message has been given up and only needs to be parked.
-    pub(super) parking: Option<Parking>,
-    /// With `retry_for`, set once the message only needs to be stored.
-    pub(super) deferral: Option<Deferral>,
-    /// The outage, or the limit of deferred messages, that has made the last try fail.
-    pub(super) problem: Option<Problem>,
-    /// The number of consecutive tries that failed because of an outage.
-    pub(super) outages: u32,
-    pub(super) conflicts: Conflicts,
-    /// Whether no other handler may run beside it, because it may have crashed a process or keeps conflicting.
-    pub(super) alone: bool,
-    /// Whether the last attempt lost its database connection.
-    pub(super) lost: bool,
     /// Whether the message may join a batch. That ends when a transaction reaches it.
     pub(super) batchable: bool,
     /// Whether it was left over from a batch, so that it does not wait for another to fill.
     pub(super) left_over: bool,
-    /// How long the last attempt took.
-    pub(super) duration: Duration,
 }
 
 impl Delivery {
     pub(super) fn new(tag: u64, event: Arc<Event>, now: Instant) -> Self {
-        let parking = event.not_utf8().as_deref().map(Parking::bad_property);
+        // A redelivered message may have caused a crash, which must be attributed to it alone.
+        let batchable = !event.redelivered && event.not_utf8().is_none() && !event.has_invalid_sequence();
         Self {
             tag,
+            job: Job::new(event, None, now),
             since: now,
-            not_before: now,
             early_since: None,
-            outages: 0,
-            deferral: None,
-            problem: None,
-            conflicts: Conflicts::default(),
-            alone: false,
-            lost: false,
-            // A redelivered message may have caused a crash, which must be attributed to it alone.
-            batchable: parking.is_none() && !event.redelivered && !event.has_invalid_sequence(),
+            batchable,
             left_over: false,
-            duration: Duration::ZERO,
-            parking,
-            event,
         }
     }
 
     /// Whether it could not be stored, because the deferred messages are at their limit.
     pub(super) fn is_waiting_for_room(&self) -> bool {
-        self.problem.as_ref().is_some_and(Problem::is_full)
+        self.job.step.problem.as_ref().is_some_and(Problem::is_full)
     }
 
     fn key(&self) -> Key {
-        self.event.aggregate().map_or(Key::Alone(self.tag), Key::Aggregate)
+        self.job.event.aggregate().map_or(Key::Alone(self.tag), Key::Aggregate)
     }
 }
 
@@ -205,7 +173,7 @@ impl Scheduler {
     /// Forgets which waiting messages have lost a connection, because an outage explains that.
     pub(super) fn forget_lost_connections(&mut self) {
         for delivery in self.aggregates.values_mut().flat_map(|aggregate| &mut aggregate.queue) {
-            delivery.lost = false;
+            delivery.job.history.lost = false;
         }
     }
 
@@ -240,7 +208,7 @@ impl Scheduler {
         let aggregate = self.aggregate(key);
         aggregate.busy = false;
         if let Some(mut early) = aggregate.held.first_entry() {
-            early.get_mut().not_before = now;
+            early.get_mut().job.due = now;
         }
         if aggregate.queue.is_empty() && aggregate.held.is_empty() {
             self.aggregates.remove(key);
@@ -265,9 +233,8 @@ impl Scheduler {
         let aggregate = self.aggregate(key);
         aggregate.busy = false;
         delivery.early_since.get_or_insert(now);
-        delivery.not_before = now + EARLY_RETRY_INTERVAL;
         if let Some(displaced) =
-            aggregate.held.insert(delivery.event.aggregate_seq.unwrap_or_default(), delivery)
+            aggregate.held.insert(delivery.job.event.aggregate_seq.unwrap_or_default(), delivery)
         {
             aggregate.queue.push_front(displaced);
         }
@@ -283,7 +250,7 @@ impl AggregateQueue {
         if self.busy {
             return None;
         }
-        self.next_held(now).or_else(|| self.queue.front().filter(|delivery| delivery.not_before <= now))
+        self.next_held(now).or_else(|| self.queue.front().filter(|delivery| delivery.job.due <= now))
     }
 
     fn take_next(&mut self, now: Instant) -> Option<Delivery> {
@@ -295,16 +262,14 @@ impl AggregateQueue {
     }
 
     fn next_held(&self, now: Instant) -> Option<&Delivery> {
-        self.held
-            .first_key_value()
-            .map(|(_, delivery)| delivery)
-            .filter(|delivery| delivery.not_before <= now)
+        self.held.first_key_value().map(|(_, delivery)| delivery).filter(|delivery| delivery.job.due <= now)
     }
 
     /// When the gap times out. It cannot while a queued message may still fill it.
     fn gap_at(&self, wait: Duration) -> Option<Instant> {
         let (first, delivery) = self.held.first_key_value()?;
-        let fills_gap = |delivery: &Delivery| delivery.event.aggregate_seq.is_some_and(|seq| seq < *first);
+        let fills_gap =
+            |delivery: &Delivery| delivery.job.event.aggregate_seq.is_some_and(|seq| seq < *first);
         (!self.busy && !self.queue.iter().any(fills_gap))
             .then(|| delivery.early_since.unwrap_or(delivery.since) + wait)
     }
@@ -315,8 +280,8 @@ impl AggregateQueue {
         }
         // A new message needs no timer: it starts at once, or waits for its batch to fill.
         let retry =
-            self.queue.front().filter(|delivery| !delivery.batchable).map(|delivery| delivery.not_before);
-        let early = self.held.first_key_value().map(|(_, delivery)| delivery.not_before);
+            self.queue.front().filter(|delivery| !delivery.batchable).map(|delivery| delivery.job.due);
+        let early = self.held.first_key_value().map(|(_, delivery)| delivery.job.due);
         [retry, early, self.gap_at(early_wait)].into_iter().flatten().min()
     }
 }

@@ -21,19 +21,19 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, ErrorKind};
 use tokio::select;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::attempt_result::Next;
 use super::batch::BatchEnd;
 use super::connect::{BoxError, Connect, Database, describe};
-use super::deferred::WHILE_FULL;
 use super::event::Event;
 use super::handle::Handle;
+use super::job::Job;
 use super::parking::ParkingPublisher;
 use super::retry::Outage;
+use super::runner::Runner;
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::status::{NotReady, Problem};
-use super::worker::Worker;
+use super::step::Action;
 use super::{REQUEST_TIMEOUT, Settings, Shared};
 
 const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
@@ -59,7 +59,7 @@ struct Draining {
 
 /// The result of a worker task.
 enum TaskResult {
-    Processed { key: Key, delivery: Box<Delivery>, next: Next, database: Option<Database> },
+    Processed { key: Key, delivery: Box<Delivery>, database: Option<Database> },
     Batch { batch: Vec<Delivery>, end: BatchEnd, database: Option<Database> },
     GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
@@ -87,8 +87,8 @@ pub(super) struct Session<C, H> {
     blocked: BTreeMap<u64, Delivery>,
     /// The messages that wait for room among the deferred ones. Their aggregates stay busy in the scheduler.
     waiting_for_room: VecDeque<(Key, Delivery)>,
-    /// A message that was parked or deferred before subscribing. Its redelivery only needs an acknowledgement.
-    already_parked: Option<Arc<Event>>,
+    /// A message that was finished before subscribing. Its redelivery only needs an acknowledgement.
+    already_done: Option<Arc<Event>>,
 }
 
 impl<C: Connect, H: Handle> Session<C, H> {
@@ -101,30 +101,29 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let mut database = Some(open_step(NotReady::Database, shared.checked_database()).await?);
         let connection = Arc::new(open_step(NotReady::Broker, shared.connect.broker()).await?);
         let parking = Arc::new(ParkingPublisher::default());
-        let mut already_parked = None;
+        let mut already_done = None;
         if let Some(delivery) = blocked {
-            let worker = Worker {
+            let runner = Runner {
                 shared: Arc::clone(&shared),
                 connection: Arc::clone(&connection),
                 parking: Arc::clone(&parking),
                 draining: Arc::default(),
             };
-            let next = loop {
-                match worker.step(delivery, &mut database).await {
-                    Ok(next) => break next,
-                    Err(problem) if problem.is_full() => {
-                        shared.health.set_deliveries(Some(&problem));
-                        sleep(WHILE_FULL).await;
-                    }
-                    Err(Problem { reason, detail }) => {
-                        let id = &delivery.event.message_id;
-                        return Err(Problem::new(reason, format!("process message {id:?}: {detail}")));
+            let job = &mut delivery.job;
+            loop {
+                runner.advance(job, &mut database).await;
+                match &job.step.problem {
+                    None => break,
+                    Some(problem) if problem.is_full() => shared.health.set_deliveries(Some(problem)),
+                    Some(Problem { reason, detail }) => {
+                        let id = &job.event.message_id;
+                        return Err(Problem::new(*reason, format!("process message {id:?}: {detail}")));
                     }
                 }
-            };
-            let is_put_aside =
-                next == Next::Settled && (delivery.parking.is_some() || delivery.deferral.is_some());
-            already_parked = blocked.take().filter(|_| is_put_aside).map(|delivery| delivery.event);
+                sleep_until(job.due).await;
+            }
+            already_done =
+                blocked.take().map(|delivery| delivery.job).filter(Job::is_done).map(|job| job.event);
         }
         let events = connection.events_listener().boxed();
         let (channel, deliveries) =
@@ -147,7 +146,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             acknowledged_anything: false,
             blocked: BTreeMap::new(),
             waiting_for_room: VecDeque::new(),
-            already_parked,
+            already_done,
         })
     }
 
@@ -218,7 +217,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 let tag = delivery.delivery_tag;
                 let event = Arc::new(Event::of(delivery));
                 self.unacknowledged.insert(tag);
-                if self.already_parked.take_if(|parked| event.is_redelivery_of(parked)).is_some() {
+                if self.already_done.take_if(|done| event.is_redelivery_of(done)).is_some() {
                     return self.acknowledge(&[tag]).await;
                 }
                 self.scheduler.push(Delivery::new(tag, event, Instant::now()));
@@ -272,7 +271,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             if self.paused_until.is_some() {
                 return;
             }
-            let worker = Worker {
+            let runner = Runner {
                 shared: Arc::clone(&self.shared),
                 connection: Arc::clone(&self.connection),
                 parking: Arc::clone(&self.parking),
@@ -280,11 +279,11 @@ impl<C: Connect, H: Handle> Session<C, H> {
             };
             // At the limit of deferred messages, only the stores that have hit it are repeated.
             if self.blocked.values().any(Delivery::is_waiting_for_room) {
-                let due = self.waiting_for_room.front().map_or(now + WHILE_FULL, |(_, it)| it.not_before);
+                let due = self.waiting_for_room.front().map_or(now + REQUEST_TIMEOUT, |(_, it)| it.job.due);
                 if due <= now
                     && let Some((key, delivery)) = self.waiting_for_room.pop_front()
                 {
-                    self.start_single(worker, key, delivery);
+                    self.start_single(runner, key, delivery);
                     continue;
                 }
                 self.paused_until = Some(due);
@@ -292,7 +291,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             }
             if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.shared.settings.early_wait) {
                 self.tasks.spawn(async move {
-                    TaskResult::GapResolved { key, deliveries: worker.close_gap(deliveries).await }
+                    TaskResult::GapResolved { key, deliveries: runner.close_gap(deliveries).await }
                 });
                 continue;
             }
@@ -300,7 +299,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 Batch::Ready(mut batch) => {
                     let mut database = self.idle.pop();
                     self.tasks.spawn(async move {
-                        let end = worker.work_on_batch(&mut batch, &mut database).await;
+                        let end = runner.work_on_batch(&mut batch, &mut database).await;
                         TaskResult::Batch { batch, end, database }
                     });
                 }
@@ -310,18 +309,18 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 }
                 Batch::None => {
                     let Some((key, delivery)) = self.scheduler.next(now) else { return };
-                    self.start_single(worker, key, delivery);
+                    self.start_single(runner, key, delivery);
                 }
             }
             self.outage.on_start(&self.shared.settings.retry, now);
         }
     }
 
-    fn start_single(&mut self, worker: Worker<C, H>, key: Key, mut delivery: Delivery) {
+    fn start_single(&mut self, runner: Runner<C, H>, key: Key, mut delivery: Delivery) {
         let mut database = self.idle.pop();
         self.tasks.spawn(async move {
-            let next = worker.work(&mut delivery, &mut database).await;
-            TaskResult::Processed { key, delivery: Box::new(delivery), next, database }
+            runner.advance(&mut delivery.job, &mut database).await;
+            TaskResult::Processed { key, delivery: Box::new(delivery), database }
         });
     }
 
@@ -366,22 +365,22 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 self.scheduler.finish_batch(batch, committed, now);
                 return tags;
             }
-            TaskResult::Processed { key, delivery, next, database } => {
+            TaskResult::Processed { key, delivery, database } => {
                 self.idle.extend(database);
-                if delivery.parking.is_none() && !delivery.lost {
-                    self.note_database(delivery.outages == 0, now);
+                let problem = delivery.job.step.problem.as_ref().map(|problem| problem.reason);
+                // Parking says nothing about the database.
+                if problem != Some(NotReady::Parking) {
+                    self.note_database(problem != Some(NotReady::Database), now);
                 }
                 self.note_problem(&delivery);
-                match next {
-                    Next::Settled => {
+                match (&delivery.job.step.action, problem) {
+                    (Action::Acknowledge, _) => {
                         self.scheduler.settled(&key, now);
                         return vec![delivery.tag];
                     }
-                    Next::Retry if delivery.is_waiting_for_room() => {
-                        self.waiting_for_room.push_back((key, *delivery));
-                    }
-                    Next::Retry => self.scheduler.reschedule(&key, vec![*delivery]),
-                    Next::Early => self.scheduler.hold(&key, *delivery, now),
+                    (Action::WaitForPredecessor, None) => self.scheduler.hold(&key, *delivery, now),
+                    (_, Some(NotReady::Full)) => self.waiting_for_room.push_back((key, *delivery)),
+                    _ => self.scheduler.reschedule(&key, vec![*delivery]),
                 }
             }
         }
@@ -390,13 +389,12 @@ impl<C: Connect, H: Handle> Session<C, H> {
 
     /// Updates the blocked messages and the status after a try.
     fn note_problem(&mut self, delivery: &Delivery) {
-        if delivery.problem.is_some() {
+        if delivery.job.step.problem.is_some() {
             self.blocked.insert(delivery.tag, delivery.clone());
         } else if self.blocked.remove(&delivery.tag).is_none() {
             return;
         }
-        // One lost connection can be the handler's fault. If it is an outage, the next try shows that.
-        let problem = self.blocked.values().filter(|it| !it.lost).find_map(|it| it.problem.as_ref());
+        let problem = self.blocked.values().find_map(|it| it.job.step.problem.as_ref());
         self.shared.health.set_deliveries(problem);
     }
 

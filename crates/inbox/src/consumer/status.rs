@@ -80,19 +80,12 @@ impl Health {
 
     /// Sets what keeps the consumer from handling the broker's deliveries.
     pub(super) fn set_deliveries(&self, problem: Option<&Problem>) {
-        let previous = self.update(|state| std::mem::replace(&mut state.deliveries, problem.cloned()));
-        if let Some(full) = problem.filter(|problem| problem.is_full() && previous.as_ref() != Some(problem))
-        {
-            tracing::warn!("{}", full.detail);
-        }
+        self.update(|state| state.deliveries = problem.cloned());
     }
 
-    /// Sets what keeps the consumer from retrying deferred messages, and logs it if it is new.
-    pub(super) fn set_retries(&self, problem: Option<&Problem>) {
-        let previous = self.update(|state| std::mem::replace(&mut state.retries, problem.cloned()));
-        if let Some(new) = problem.filter(|_| previous.as_ref() != problem) {
-            tracing::warn!("cannot retry deferred messages: {}", new.detail);
-        }
+    /// Sets what keeps the consumer from retrying deferred messages, and returns whether that has changed.
+    pub(super) fn set_retries(&self, problem: Option<&Problem>) -> bool {
+        self.update(|state| std::mem::replace(&mut state.retries, problem.cloned())).as_ref() != problem
     }
 
     pub(super) fn set_stopped(&self) {

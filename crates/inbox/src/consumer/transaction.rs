@@ -21,11 +21,6 @@ const DISABLE_TIMEOUTS: &str = "
                       'transaction_timeout']) as name
     where current_setting(name, true) <> '0'";
 
-/// Whether the default isolation level needs a newer inbox. The function `inbox_guard` came with the other levels.
-const NEEDS_NEWER_INBOX: &str = "
-    select current_setting('default_transaction_isolation') not in ('read committed', 'read uncommitted')
-        and not exists (select from pg_catalog.pg_proc where proname = 'inbox_guard')";
-
 /// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
 const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s'";
 
@@ -52,13 +47,6 @@ impl Database {
             "{timeouts} set local postrider.any_isolation = on;
             select pg_advisory_xact_lock_shared(1886352244, {process});"
         );
-        self.read_committed = self.client.query_typed_one(NEEDS_NEWER_INBOX, &[]).await?.try_get(0)?;
-        if self.read_committed {
-            tracing::warn!(
-                "handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is \
-                 too old: run `postrider init --inbox` and restart the consumer"
-            );
-        }
         let transaction = self.client.transaction().await?;
         // Not every platform supports this setting.
         match transaction.batch_execute(DETECT_DISCONNECT).await {

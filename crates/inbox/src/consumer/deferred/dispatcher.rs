@@ -9,10 +9,11 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use super::job::{Job, OUTAGE};
+use super::retry::read_job;
 use crate::consumer::connect::{BoxError, Connect, Database};
 use crate::consumer::handle::Handle;
 use crate::consumer::liveness::CANCEL_LIMIT;
+use crate::consumer::retry::Retry;
 use crate::consumer::status::Problem;
 use crate::consumer::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
@@ -20,6 +21,9 @@ use crate::inbox::Parameters;
 
 /// How often the database is asked while nothing is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pauses while the database is unavailable.
+const OUTAGE: Retry = Retry { first: POLL_INTERVAL, max: Duration::from_secs(4), jitter: 0.2 };
 
 /// Runs up to `workers` jobs at a time, independently of the broker and of the workers that handle deliveries.
 pub(in crate::consumer) struct Dispatcher<C, H> {
@@ -69,8 +73,8 @@ impl<C: Connect, H: Handle> Dispatcher<C, H> {
             let started = taken.and_then(|row| {
                 Ok(match row.try_get("verdict")? {
                     "retry" => {
-                        let job = Job::new(Arc::clone(&shared), &row, alone, turn, self.idle.pop())?;
-                        self.jobs.spawn(job.run());
+                        let job = read_job(&row, alone, shared.settings.check_sequence)?;
+                        self.jobs.spawn(Arc::clone(&shared).retry(job, turn, self.idle.pop()));
                         if alone { NextTake::AfterJobs } else { NextTake::Now }
                     }
                     "idle" => NextTake::After(POLL_INTERVAL),
@@ -79,9 +83,12 @@ impl<C: Connect, H: Handle> Dispatcher<C, H> {
                     other => return Err(Error::Unknown(other.to_owned()).into()),
                 })
             });
-            shared
-                .health
-                .set_retries(started.as_ref().err().map(|error| Problem::database(&**error)).as_ref());
+            let problem = started.as_ref().err().map(|error| Problem::database(&**error));
+            if shared.health.set_retries(problem.as_ref())
+                && let Some(new) = problem
+            {
+                tracing::warn!("cannot retry deferred messages: {}", new.detail);
+            }
             self.outages = if started.is_ok() { 0 } else { self.outages.saturating_add(1) };
             next = started.unwrap_or_else(|_| NextTake::After(OUTAGE.delay(self.outages)));
         }

@@ -1,0 +1,62 @@
+//! Asks the handler what to do when the predecessors of early messages have not arrived in time.
+
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, timeout};
+
+use super::REQUEST_TIMEOUT;
+use super::connect::{BoxError, Connect, describe};
+use super::handle::{Gap, GapAnswer, Handle};
+use super::result::StepResult;
+use super::runner::Runner;
+use super::scheduler::Delivery;
+use crate::error::Error;
+
+impl<C: Connect, H: Handle> Runner<C, H> {
+    /// Asks the handler about a gap, then marks the waiting messages for parking or skips the gap.
+    pub(super) async fn close_gap(self, mut deliveries: Vec<Delivery>) -> Vec<Delivery> {
+        let now = Instant::now();
+        if let Err(outage) = self.ask_about_gap(&mut deliveries).await {
+            tracing::warn!("the sequence gap remains: {}", describe(&*outage));
+            let later = now + self.shared.settings.retry.max;
+            for delivery in &mut deliveries {
+                delivery.job.due = later;
+            }
+        }
+        deliveries
+    }
+
+    async fn ask_about_gap(&self, deliveries: &mut [Delivery]) -> Result<(), BoxError> {
+        let waiting: Vec<i64> =
+            deliveries.iter().filter_map(|delivery| delivery.job.event.aggregate_seq).collect();
+        let aggregate =
+            deliveries.first().and_then(|delivery| delivery.job.event.aggregate()).unwrap_or_default();
+        let gap = Gap { aggregate, waiting };
+        let asked = AssertUnwindSafe(self.shared.handler.gap(&gap)).catch_unwind();
+        let answer = timeout(self.shared.settings.handle_limit, asked).await?;
+        match answer.map_err(|_| "the gap handler panicked")? {
+            GapAnswer::Park => {
+                let error = format!("messages of {} before it are missing", gap.aggregate);
+                for delivery in &mut *deliveries {
+                    self.shared.decide(&mut delivery.job, &StepResult::Gap(error.clone()));
+                }
+            }
+            GapAnswer::Resynchronise => {
+                let first = gap.waiting.first().copied().unwrap_or(1);
+                let mut database = self.shared.database().await?;
+                let skip = async {
+                    let transaction = database.begin().await?;
+                    self.shared.inbox.resynchronise(transaction.client(), "", &gap.aggregate, first).await?;
+                    Ok::<_, Error>(transaction.commit().await?)
+                };
+                timeout(REQUEST_TIMEOUT, skip).await??;
+            }
+        }
+        let now = Instant::now();
+        for delivery in deliveries {
+            (delivery.job.due, delivery.early_since) = (now, None);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! Performs the steps that the policy chooses for a delivery.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use lapin::Connection;
+use tokio::time::Instant;
+
+use super::Shared;
+use super::connect::{Connect, Database, describe};
+use super::event::Event;
+use super::handle::Handle;
+use super::job::Job;
+use super::parking::{ParkingPublisher, Rejection};
+use super::result::StepResult;
+use super::step::Action;
+use super::store::unsaved;
+
+/// The context of one worker task.
+pub(super) struct Runner<C, H> {
+    pub(super) shared: Arc<Shared<C, H>>,
+    pub(super) connection: Arc<Connection>,
+    pub(super) parking: Arc<ParkingPublisher>,
+    /// Set when the session is ending, so that a batch starts no further handler.
+    pub(super) draining: Arc<AtomicBool>,
+}
+
+impl<C: Connect, H: Handle> Runner<C, H> {
+    /// Performs the job's steps until it is done or has to pause.
+    ///
+    /// The connection in `idle` is used if there is one. A connection that can be reused is left there.
+    pub(super) async fn advance(&self, job: &mut Job, idle: &mut Option<Database>) {
+        let shared = &self.shared;
+        if job.needs_attempt() {
+            let result = shared.attempt(job, idle, &mut None).await;
+            shared.decide(job, &result);
+        }
+        if let Action::Store(_) = job.step.action {
+            let result = shared.save(job, idle).await;
+            shared.decide(job, &result);
+        }
+        if let Action::Park(rejection) = &job.step.action {
+            let result = self.park(&job.event, rejection, idle).await;
+            shared.decide(job, &result);
+        }
+    }
+
+    async fn park(&self, event: &Event, rejection: &Rejection, idle: &mut Option<Database>) -> StepResult {
+        let shared = &self.shared;
+        if let Err(error) = shared.ensure_baseline(event, rejection, idle).await {
+            return unsaved(&error);
+        }
+        let consumer = shared.inbox.consumer();
+        match self.parking.park(&self.connection, &shared.settings, consumer, event, rejection).await {
+            Ok(()) => StepResult::Parked,
+            Err(error) => StepResult::Unparkable(describe(&*error)),
+        }
+    }
+}
+
+impl<C, H> Shared<C, H> {
+    /// Asks the policy for the job's next step, and reports the result.
+    pub(super) fn decide(&self, job: &mut Job, result: &StepResult) {
+        let step = self.policy.next(&self.settings, &job.step.action, &mut job.history, result);
+        job.due = Instant::now() + step.pause.jittered();
+        let last = std::mem::replace(&mut job.step, step);
+        self.reporter.report(job, &last.action, result);
+    }
+}
