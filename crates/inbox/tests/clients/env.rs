@@ -153,6 +153,16 @@ impl TestEnv {
         Ok(parked)
     }
 
+    /// Forgets all messages, so that the next part of a scenario can use the same idle consumer and the same ids.
+    pub(crate) async fn reset(&self) -> Result<()> {
+        self.wait_until("select count(*) = 0 from postrider.inbox_deferred").await?;
+        self.execute(
+            "delete from handled; delete from postrider.inbox; delete from postrider.inbox_sequence;
+             select setval('flaky_calls', 1, false)",
+        )
+        .await
+    }
+
     /// Checks that no failure has been counted, and that no message has ever been deferred.
     pub(crate) async fn expect_no_failure(&self) -> Result<()> {
         let attempts = self.text("select count(*) from postrider.inbox where attempts > 1").await?;

@@ -6,7 +6,7 @@ use testenv::consumer::Value;
 use crate::env::{TestEnv, message};
 use crate::loops::Subject;
 
-pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Subject) -> Result<()> {
+pub(super) async fn kills_before_and_after_the_commit_leave_one_effect(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
@@ -17,15 +17,11 @@ pub(super) async fn a_kill_before_the_commit_loses_nothing(subject: Subject) -> 
     assert_eq!(env.queue.left().await?, 1);
     assert_eq!(env.text("select count(*) from postrider.inbox").await?, "0");
 
-    let _consumer = subject.start(&env).await?;
-    env.expect_handled("E-1").await
-}
-
-pub(super) async fn a_kill_after_the_commit_repeats_nothing(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
+    // The session of the first process must not be taken for that of the second.
+    env.wait_until("select count(*) = 0 from pg_stat_activity where usename = 'ROLE' and state <> 'idle'")
+        .await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
-    env.send([message("E-1")]).await?;
     env.wait_blocked(1).await?;
     consumer.broker.stall();
     blocker.batch_execute("commit").await?;

@@ -11,7 +11,6 @@ use crate::env::{TestEnv, aggregate, message, text_header, typed};
 use crate::loops::{Consumer, Subject};
 use crate::modes::Mode;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
 const STORED: &str =
     "select string_agg(concat_ws(' ', coalesce(message_id, '-'), state, reason), ', ' order by number)
     from postrider.inbox_deferred";
@@ -154,13 +153,24 @@ pub(super) async fn deferred_messages_stop_for_an_operator(subject: Subject) -> 
     wait_stored(&env, "E-1 stopped mismatch, - stopped invalid, - stopped invalid").await?;
     let handled = "select string_agg(id, ' ' order by position) from handled where type <> 'placed'";
     assert_eq!(env.text(handled).await?, "first second third charge cancel good");
+
+    // A handler that misbehaves has failed, and one that has ended its transaction is not called again.
+    let faults = [("panic", "failed"), ("swallow", "failed"), ("disconnect", "failed"), ("commit", "poison")];
+    env.send(faults.map(|(kind, _)| of(kind, kind, kind))).await?;
+    for (id, reason) in faults {
+        consumer.wait_line(&format!("outcome {id} stopped")).await?;
+        let stored = format!("select reason from postrider.inbox_deferred where message_id = '{id}'");
+        assert_eq!(env.text(&stored).await?, reason, "{subject:?}: {id}");
+    }
     Ok(())
 }
 
-pub(super) async fn deferred_messages_look_like_the_first_delivery(subject: Subject) -> Result<()> {
+pub(super) async fn deferred_messages_look_like_the_first_delivery_and_then_cost_no_round_trip(
+    subject: Subject,
+) -> Result<()> {
     let env = TestEnv::new().await?;
     env.queue.bind("amq.topic", env.queue.name()).await?;
-    let consumer = start(subject, &env).await?;
+    let consumer = start(Subject { mode: Mode::SINGLE, ..subject }, &env).await?;
     let text = |text: &str| Some(text.to_owned());
     let properties = Properties {
         content_encoding: text("identity"),
@@ -195,29 +205,35 @@ pub(super) async fn deferred_messages_look_like_the_first_delivery(subject: Subj
         ["retry", "retry", "process"].map(|end| format!("outcome E-1 {end}"))
     );
     assert_eq!(env.text("select body from handled").await?, r"\x00ff22");
+
+    wait_stored(&env, "").await?;
+    let expected = round_trips::expected(subject);
+    assert_eq!(round_trips::count(&env, &consumer.database, expected).await?, expected, "{subject:?}");
     Ok(())
 }
 
 /// The failure also rolls back the earlier messages of the batch, which must not end up behind it or become stale.
 pub(super) async fn a_failure_in_a_batch_keeps_its_predecessors_first(subject: Subject) -> Result<()> {
-    let check = async |retry_for: Option<Duration>, has_numbers: bool| {
+    let check = async |defers: bool| {
         let env = TestEnv::new().await?;
-        let messages = (1..).zip([message("a"), typed("b", "flaky"), message("c")]);
-        env.send(messages.map(|(seq, message)| if has_numbers { numbered(message, seq) } else { message }))
+        let subject = Subject { mode: Mode { batch_size: 3, defers, ..Mode::BATCHES }, ..subject };
+        let _consumer = subject.start_with(&env, |it| it.batch_wait = LIMIT).await?;
+        for has_numbers in [true, false] {
+            // The handler then fails only once.
+            env.execute("select nextval('flaky_calls')").await?;
+            let messages = (1..).zip([message("a"), typed("b", "flaky"), message("c")]);
+            env.send(
+                messages.map(|(seq, message)| if has_numbers { numbered(message, seq) } else { message }),
+            )
             .await?;
-        let subject = Subject { mode: Mode { batch_size: 3, ..Mode::BATCHES }, ..subject };
-        let _consumer = subject
-            .start_with(&env, |it| (it.retry_for, it.batch_wait) = (retry_for, Duration::from_secs(2)))
-            .await?;
-        env.wait_until("select count(*) > 0 from handled where id = 'c'").await?;
-        assert_eq!(
-            env.text("select string_agg(id, ' ' order by position) from handled").await?,
-            "a b c",
-            "{subject:?}"
-        );
+            env.wait_until("select count(*) > 0 from handled where id = 'c'").await?;
+            let handled = env.text("select string_agg(id, ' ' order by position) from handled").await?;
+            assert_eq!(handled, "a b c", "{subject:?}");
+            env.reset().await?;
+        }
         anyhow::Ok(())
     };
-    tokio::try_join!(check(Some(DAY), true), check(Some(DAY), false), check(None, true)).map(drop)
+    tokio::try_join!(check(true), check(false)).map(drop)
 }
 
 pub(super) async fn deferred_messages_are_limited(subject: Subject) -> Result<()> {
@@ -234,16 +250,6 @@ pub(super) async fn deferred_messages_are_limited(subject: Subject) -> Result<()
     env.execute("update card_service set up = true").await?;
     env.expect_handled("a b c d").await?;
     consumer.wait_status("ready").await.map(drop)
-}
-
-pub(super) async fn deferred_messages_cost_no_round_trip_while_there_are_none(
-    subject: Subject,
-) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let consumer = start(Subject { mode: Mode::SINGLE, ..subject }, &env).await?;
-    let expected = round_trips::expected(subject);
-    assert_eq!(round_trips::count(&env, &consumer.database, expected).await?, expected, "{subject:?}");
-    Ok(())
 }
 
 pub(super) async fn deferred_messages_survive_crashes_and_frozen_processes(subject: Subject) -> Result<()> {

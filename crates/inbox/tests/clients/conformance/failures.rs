@@ -1,16 +1,14 @@
 //! Messages that cannot be handled: the work is rolled back, counted, retried and finally parked.
+//!
+//! These are parts of a scenario in `verdicts.rs`, which starts the consumer.
 
 use anyhow::Result;
 use testenv::consumer::Value;
 
 use crate::env::{TestEnv, message, typed};
-use crate::loops::Subject;
 use crate::project::{Language, Project, run};
 
-pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: Subject) -> Result<()> {
-    // With this limit, a retry by requeuing would lose the message.
-    let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(0))]).await?;
-    let _consumer = subject.parking().start(&env).await?;
+pub(super) async fn failures_are_retried_with_backoff_and_then_parked(env: &TestEnv) -> Result<()> {
     env.send([typed("E-1", "flaky"), typed("E-2", "fail")]).await?;
     let parked = env.expect_parked("E-2", "exhausted").await?;
     assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(3)));
@@ -25,25 +23,7 @@ pub(super) async fn failures_are_retried_with_backoff_and_then_parked(subject: S
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_misbehaving_handler_has_failed(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _consumer = subject.parking().start(&env).await?;
-    let behaviours = ["panic", "swallow", "disconnect"];
-    env.send(behaviours.map(|name| typed(name, name))).await?;
-    env.send([message("next")]).await?;
-    env.wait_handled(1).await?;
-    let failed = "select string_agg(message_id, ' ' order by received_at) from postrider.inbox
-        where status = 'failed' and attempts = 3";
-    assert_eq!(env.text(failed).await?, behaviours.join(" "));
-    for name in behaviours {
-        env.expect_parked(name, "exhausted").await?;
-    }
-    env.expect_handled("next").await
-}
-
-pub(super) async fn poison_is_parked_at_once(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _consumer = subject.parking().start(&env).await?;
+pub(super) async fn poison_is_parked_at_once(env: &TestEnv) -> Result<()> {
     env.send([typed("E-1", "poison")]).await?;
     let parked = env.expect_parked("E-1", "poison").await?;
     assert_eq!(parked.headers.get("inbox_parked_attempts"), Some(&Value::Int(1)));
@@ -69,13 +49,11 @@ with pika.BlockingConnection(pika.URLParameters(os.environ["AMQP_URL"])) as conn
         channel.basic_publish("", os.environ["QUEUE"], b"", properties)
 END"#;
 
-pub(super) async fn unusual_properties_can_be_parked(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
+pub(super) async fn unusual_properties_can_be_parked(env: &TestEnv) -> Result<()> {
     let mut publish = Project::of_library(Language::Python).await?.shell(PUBLISH_UNUSUAL);
     publish.env("AMQP_URL", env.queue.url()).env("QUEUE", env.queue.name());
     run(publish).await?;
     env.send([message("next")]).await?;
-    let _consumer = subject.parking().start(&env).await?;
     env.wait_handled(1).await?;
     assert_eq!(env.parking.depth().await?, 2);
     let parked = env.expect_parked("E-1", "poison").await?;

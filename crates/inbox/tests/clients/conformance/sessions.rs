@@ -15,6 +15,7 @@ pub(super) async fn role_defaults_are_overridden(subject: Subject) -> Result<()>
     env.execute(
         "alter role ROLE set default_transaction_read_only = on;
          alter role ROLE set default_transaction_isolation = serializable;
+         alter role ROLE set default_transaction_deferrable = on;
          alter role ROLE set lock_timeout = '1ms';
          alter role ROLE set statement_timeout = '300ms';
          alter role ROLE set idle_session_timeout = '300ms';

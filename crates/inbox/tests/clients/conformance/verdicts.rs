@@ -1,4 +1,6 @@
 //! What a loop does with each verdict of the inbox.
+//!
+//! `tests/decisions.json` has the decisions themselves. These scenarios check their effects on the servers.
 
 use std::time::Duration;
 
@@ -6,13 +8,41 @@ use anyhow::Result;
 use testenv::LIMIT;
 use testenv::consumer::{Message, Value};
 
+use super::failures;
 use crate::env::{TestEnv, message, text_header, typed};
-use crate::loops::{Loop, Subject};
+use crate::loops::{Consumer, Subject};
 
-pub(super) async fn a_duplicate_is_handled_once(subject: Subject) -> Result<()> {
-    const ID: &str = r#"it's-"-\-%s-?-$1-é"#;
+pub(super) async fn copies_and_early_messages_are_handled_once(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+    let _consumer = subject.start_with(&env, |settings| settings.early_wait = LIMIT).await?;
+    a_duplicate_is_handled_once(&env).await?;
+    env.reset().await?;
+    a_concurrent_copy_waits_for_the_first(&env).await?;
+    env.reset().await?;
+    an_early_message_waits_for_its_predecessor(&env).await
+}
+
+pub(super) async fn messages_that_cannot_be_handled_are_parked(subject: Subject) -> Result<()> {
+    // With this limit, a retry by requeuing would lose the message.
+    let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(0))]).await?;
+    let consumer = subject.parking().start(&env).await?;
+    a_mismatch_is_parked(&env).await?;
+    env.reset().await?;
+    a_sequence_gap_parks_the_early_message(&env).await?;
+    env.reset().await?;
+    a_parked_first_number_stays_the_baseline(&env).await?;
+    env.reset().await?;
+    a_resent_message_has_its_original_route(&env, &consumer).await?;
+    env.reset().await?;
+    failures::failures_are_retried_with_backoff_and_then_parked(&env).await?;
+    env.reset().await?;
+    failures::poison_is_parked_at_once(&env).await?;
+    env.reset().await?;
+    failures::unusual_properties_can_be_parked(&env).await
+}
+
+async fn a_duplicate_is_handled_once(env: &TestEnv) -> Result<()> {
+    const ID: &str = r#"it's-"-\-%s-?-$1-é"#;
     let mut sent = Message { body: vec![0, 255], ..message(ID) };
     sent.headers.push(text_header("tenant", "acme"));
     sent.properties.correlation_id = Some("C-1".to_owned());
@@ -24,9 +54,7 @@ pub(super) async fn a_duplicate_is_handled_once(subject: Subject) -> Result<()> 
     Ok(())
 }
 
-pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _consumer = subject.start(&env).await?;
+async fn a_concurrent_copy_waits_for_the_first(env: &TestEnv) -> Result<()> {
     let other_consumer = env.scope.connect().await?;
     for end in ["commit", "rollback"] {
         let claim =
@@ -39,10 +67,8 @@ pub(super) async fn a_concurrent_copy_waits_for_the_first(subject: Subject) -> R
     env.expect_handled("rollback").await
 }
 
-pub(super) async fn a_mismatch_is_parked(subject: Subject) -> Result<()> {
+async fn a_mismatch_is_parked(env: &TestEnv) -> Result<()> {
     const ROW: &str = "select inbox from postrider.inbox where message_id = 'E-1'";
-    let env = TestEnv::new().await?;
-    let _consumer = subject.parking().start(&env).await?;
     env.send([Message { body: Vec::new(), ..message("E-1") }]).await?;
     env.wait_handled(1).await?;
     let row = env.text(ROW).await?;
@@ -68,9 +94,7 @@ pub(super) async fn a_mismatch_is_parked(subject: Subject) -> Result<()> {
     env.expect_handled("E-1").await
 }
 
-pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _consumer = subject.parking().start(&env).await?;
+async fn a_sequence_gap_parks_the_early_message(env: &TestEnv) -> Result<()> {
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
     env.expect_parked("third", "early").await?;
     env.send([("second", 2), ("stale", 1), ("third", 3)].map(|(id, seq)| numbered(id, Value::Int(seq))))
@@ -82,9 +106,7 @@ pub(super) async fn a_sequence_gap_parks_the_early_message(subject: Subject) -> 
     env.expect_handled("first second third").await
 }
 
-pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let _consumer = subject.start_with(&env, |settings| settings.early_wait = LIMIT).await?;
+async fn an_early_message_waits_for_its_predecessor(env: &TestEnv) -> Result<()> {
     env.send([numbered("first", Value::Long(1)), numbered("third", Value::Long(3))]).await?;
     env.wait_handled(1).await?;
     // Another process handles the predecessor a little later, under the same aggregate name.
@@ -97,10 +119,8 @@ pub(super) async fn an_early_message_waits_for_its_predecessor(subject: Subject)
     env.expect_handled("first third").await
 }
 
-pub(super) async fn a_parked_first_number_stays_the_baseline(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
+async fn a_parked_first_number_stays_the_baseline(env: &TestEnv) -> Result<()> {
     env.execute("update card_service set up = false").await?;
-    let consumer = subject.parking().start(&env).await?;
     let first = Message { properties: typed("first", "card").properties, ..numbered("", Value::Long(4)) };
     let messages = [first, numbered("second", Value::Long(5))];
     env.send(messages.clone()).await?;
@@ -108,17 +128,11 @@ pub(super) async fn a_parked_first_number_stays_the_baseline(subject: Subject) -
     env.expect_parked("second", "early").await?;
     env.execute("update card_service set up = true").await?;
     env.send(messages.into_iter().chain([numbered("history", Value::Long(3))])).await?;
-    // The Rust driver does not collect the log.
-    if subject.kind != Loop::Rust {
-        consumer.wait_line("stale").await?;
-    }
     env.expect_handled("first second").await
 }
 
 /// `parked retry` and `replay --queue` publish through the default exchange, and name the original route in headers.
-pub(super) async fn a_resent_message_has_its_original_route(subject: Subject) -> Result<()> {
-    let env = TestEnv::new().await?;
-    let consumer = subject.parking().start(&env).await?;
+async fn a_resent_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
     env.send([typed("E-1", "echo"), typed("E-2", "poison")].map(|mut resent| {
         resent.headers.push(text_header("postrider_exchange", "shop"));
         resent.headers.push(text_header("postrider_routing_key", "order.placed"));

@@ -81,7 +81,10 @@ async fn check_faults(subject: Subject) -> Result<Results> {
     };
     assert_eq!(of("5"), ["retry", "retry", "process"], "{subject:?}");
     assert_eq!(of("16"), ["process"], "{subject:?}: a conflict is not an attempt");
-    assert_eq!(of("fail"), ["retry", "retry", "exhausted"], "{subject:?}");
+    for (id, reason) in FAULTS {
+        let retries = if reason == "exhausted" { "retry retry " } else { "" };
+        assert_eq!(of(id).join(" "), format!("{retries}{reason}"), "{subject:?}: {id}");
+    }
 
     let summary =
         "select concat_ws(' ', count(*), count(distinct id), count(*) filter (where id::int < previous))

@@ -11,7 +11,7 @@ use testenv::{Sql, eventually};
 use tokio::sync::Notify;
 use tokio_postgres::Transaction;
 
-use super::fixture::{LIMIT, TestEnv, TestHandler, message, sequenced};
+use super::fixture::{LIMIT, TestEnv, message, sequenced};
 
 /// Runs a statement that never finishes.
 struct Endless;
@@ -37,47 +37,6 @@ async fn handler_timeout_cancels_the_statement_and_counts_as_an_attempt() -> Res
     let sleeping = "select count(*) from pg_stat_activity where datname = current_database()
         and query like '%pg_sleep(100000)' and state = 'active'";
     env.wait_number(sleeping, 0).await?;
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-/// Ignores a failed statement and reports success.
-struct IgnoresError;
-
-impl Handle for IgnoresError {
-    async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
-        transaction.execute("insert into handled values (default, $1)", &[&event.message_id]).await?;
-        let _ = transaction.execute("insert into once values ('taken')", &[]).await;
-        Ok(())
-    }
-}
-
-#[tokio::test]
-async fn ignored_sql_error_counts_as_a_failure() -> Result<()> {
-    let mut env = TestEnv::new("loop hidden").await?;
-    env.settings.attempts = 2;
-    env.publish(vec![message("E-1", "good")]).await?;
-    let running = env.run(IgnoresError);
-    let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("exhausted"));
-    let error = parked.text("inbox_parked_error").unwrap_or_default();
-    assert!(error.contains("current transaction is aborted"), "{error}");
-    let counts = running.stop().await?;
-    assert_eq!((counts.handled, counts.retries, counts.parked), (0, 1, 1));
-    assert_eq!(env.number("select count(*) from handled").await?, 0);
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-#[tokio::test]
-async fn id_with_nul_is_parked() -> Result<()> {
-    let env = TestEnv::new("loop nul").await?;
-    env.publish(vec![message("E\0one", "good"), message("E-2", "good")]).await?;
-    let running = env.run(TestHandler::default());
-    let parked = env.parked().await?;
-    assert_eq!((parked.message_id(), parked.text("inbox_parked_reason")), ("E\0one", Some("poison")));
-    let counts = running.stop().await?;
-    assert_eq!((counts.parked, counts.handled), (1, 1));
     assert_eq!(env.queue.left().await?, 0);
     Ok(())
 }

@@ -1,35 +1,10 @@
-//! Deduplication, ordering and graceful shutdown of the consumer.
+//! Ordering and graceful shutdown of the consumer.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_inbox::consumer::{Event, Handle, HandleError};
-use tokio_postgres::Transaction;
 
 use super::fixture::{TestEnv, TestHandler, message, sequenced};
-
-#[tokio::test]
-async fn a_message_that_comes_twice_is_handled_once() -> Result<()> {
-    let env = TestEnv::new("loop twice").await?;
-    env.sql.batch_execute("create table report as select 6::bigint as counter").await?;
-    env.publish(vec![message("E-42", "good"), message("E-42", "good")]).await?;
-    let running = env.run(Report);
-    running.wait("both to be acknowledged", |counts| counts.handled + counts.duplicates == 2).await?;
-    let counts = running.stop().await?;
-    assert_eq!((counts.handled, counts.duplicates, counts.parked), (1, 1, 0));
-    assert_eq!(env.number("select counter from report").await?, 7);
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-struct Report;
-
-impl Handle for Report {
-    async fn handle(&self, _: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
-        transaction.execute("update report set counter = counter + 1", &[]).await?;
-        Ok(())
-    }
-}
 
 #[tokio::test]
 async fn aggregates_stay_in_order_while_some_of_their_messages_fail() -> Result<()> {

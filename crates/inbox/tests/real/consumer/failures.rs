@@ -24,58 +24,6 @@ fn check_parked(parked: &Delivery, reason: &str, error: &str, attempts: i32) -> 
 }
 
 #[tokio::test]
-async fn poison_message_is_parked_immediately() -> Result<()> {
-    let env = TestEnv::new("loop poison").await?;
-    let mut messages = vec![message("E-1", "poison")];
-    messages.extend((2..30).map(|n| message(&format!("E-{n}"), "good")));
-    env.publish(messages).await?;
-    let running = env.run(TestHandler::default());
-    let parked = env.parked().await?;
-    check_parked(&parked, "poison", "it cannot be read", 1)?;
-    assert_eq!((parked.message_id(), parked.body.as_slice()), ("E-1", &b"E-1"[..]));
-    assert_eq!(parked.properties.message_type.as_deref(), Some("poison"));
-    assert_eq!(parked.text("inbox_parked_consumer"), Some("worker"));
-    assert_eq!(parked.text("inbox_parked_queue"), Some(env.queue.name()));
-    env.wait_number("select count(*) from handled", 28).await?;
-    assert_eq!(running.stop().await?.parked, 1);
-    assert_eq!(env.number(FAILED).await?, 1);
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_message_without_an_id_is_parked() -> Result<()> {
-    let env = TestEnv::new("loop no id").await?;
-    let mut outgoing = message("E-1", "good");
-    outgoing.properties.message_id = None;
-    env.publish(vec![outgoing]).await?;
-    let running = env.run(TestHandler::default());
-    let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("poison"));
-    let error = parked.text("inbox_parked_error").context("why it is parked")?;
-    assert!(error.contains("message_id must have 1 to 255 bytes"), "{error}");
-    running.stop().await?;
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_same_id_with_other_content_is_parked_and_overwrites_nothing() -> Result<()> {
-    let env = TestEnv::new("loop mismatch").await?;
-    let mut other = message("E-1", "good");
-    other.body = b"something else".to_vec();
-    env.publish(vec![message("E-1", "good"), other]).await?;
-    let running = env.run(TestHandler::default());
-    let parked = env.parked().await?;
-    check_parked(&parked, "mismatch", "its id was completed with other content", 0)?;
-    // Two workers race, so either message may be the parked one.
-    assert_eq!(env.number("select count(*) from handled where id = 'E-1'").await?, 1);
-    let counts = running.stop().await?;
-    assert_eq!((counts.handled, counts.mismatches, counts.parked), (1, 1, 1));
-    Ok(())
-}
-
-#[tokio::test]
 async fn attempts_are_counted_across_restarts() -> Result<()> {
     let mut env = TestEnv::new("loop exhausted").await?;
     env.settings.attempts = 4;

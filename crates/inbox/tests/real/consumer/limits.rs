@@ -6,12 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{
-    BoxError, Connect, Database, Event, Handle, HandleError, Retry, Settings, Urls,
-};
+use postrider_inbox::consumer::{BoxError, Connect, Database, Retry, Settings, Urls};
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::eventually;
-use tokio_postgres::Transaction;
 
 use super::fixture::{LIMIT, TestEnv, TestHandler, message};
 
@@ -27,32 +24,6 @@ async fn single_worker_keeps_the_delivery_order() -> Result<()> {
     running.stop().await?;
     let handled = env.sql.query("select id from handled order by ordinal", &[]).await?;
     assert_eq!(handled.iter().map(|row| row.get(0)).collect::<Vec<String>>(), ids);
-    Ok(())
-}
-
-#[tokio::test]
-async fn role_settings_have_no_effect() -> Result<()> {
-    let mut env = TestEnv::new("loop role").await?;
-    let role = env.scope.named("r");
-    let create = format!(
-        "create role {role} login password 'secret' in role postrider_consumer; grant all on handled to {role}"
-    );
-    env.sql.batch_execute(&create).await?;
-    for setting in [
-        "default_transaction_read_only = on",
-        "default_transaction_isolation = serializable",
-        "default_transaction_deferrable = on",
-        "lock_timeout = '1ms'",
-    ] {
-        env.sql.batch_execute(&format!("alter role {role} set {setting}")).await?;
-    }
-    env.urls.database = env.scope.postgres_url(&role, "secret");
-    env.publish(vec![message("E-1", "good"), message("E-2", "poison")]).await?;
-    let running = env.run(TestHandler::default());
-    assert_eq!(env.parked().await?.message_id(), "E-2");
-    env.wait_number("select count(*) from handled", 1).await?;
-    env.wait_number("select count(*) from postrider.inbox where status = 'failed'", 1).await?;
-    running.stop().await?;
     Ok(())
 }
 
@@ -195,31 +166,6 @@ impl Connect for SwitchableDatabase {
         self.refused.fetch_add(1, Relaxed);
         Err("the database is unreachable".into())
     }
-}
-
-/// Ends the consumer's transaction from inside the handler.
-struct EndsTransaction(&'static str);
-
-impl Handle for EndsTransaction {
-    async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
-        transaction.batch_execute(self.0).await?;
-        transaction.execute("insert into handled values (default, $1)", &[&event.message_id]).await?;
-        Ok(())
-    }
-}
-
-#[tokio::test]
-async fn handler_that_rolls_back_and_continues_is_not_repeated() -> Result<()> {
-    let mut env = TestEnv::new("loop own rollback").await?;
-    env.settings.attempts = 2;
-    env.publish(vec![message("E-1", "good")]).await?;
-    let running = env.run(EndsTransaction("rollback"));
-    let parked = env.parked().await?;
-    assert_eq!(parked.text("inbox_parked_reason"), Some("poison"));
-    assert_eq!(env.number("select count(*) from handled").await?, 1);
-    assert_eq!(running.stop().await?.handled, 0);
-    assert_eq!(env.queue.left().await?, 0);
-    Ok(())
 }
 
 mod versioned {
