@@ -86,10 +86,7 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         job.duration = started.elapsed();
         let Ok(result) = result else {
             // Dropping the connection aborts its transaction.
-            return StepResult::Failed {
-                error: format!("it was not handled within {limit:?}"),
-                is_unique_violation: false,
-            };
+            return StepResult::TimedOut(format!("it was not handled within {limit:?}"));
         };
         if !matches!(result, StepResult::Lost(_) | StepResult::Outage(_)) {
             *idle = Some(database);
@@ -123,6 +120,8 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         }
         let result = self.transact(&job.event, &claim, database).await;
         match result {
+            // Deferring the message removes the note.
+            StepResult::Early | StepResult::Invalid(_) if claim.in_order => return result,
             StepResult::Settled(Outcome::Stale) | StepResult::Early | StepResult::Invalid(_) => {
                 if let Err(error) = self.cancel_note(database, claim.id).await {
                     return StepResult::Outage(describe(&error));

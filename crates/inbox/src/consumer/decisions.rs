@@ -111,6 +111,7 @@ fn result(kind: &Value, case: &Value) -> StepResult {
         "poison" => StepResult::Poison { error, is_unique_violation },
         "conflict" => StepResult::Conflict(error),
         "lost" => StepResult::Lost(error),
+        "timed_out" => StepResult::TimedOut(error),
         "interrupted" => StepResult::Interrupted,
         "counted" => StepResult::Counted(counted),
         "handled" => StepResult::Handled,

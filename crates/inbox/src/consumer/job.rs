@@ -52,6 +52,11 @@ impl Job {
         matches!(self.step.action, Action::Acknowledge)
     }
 
+    /// Whether only the next attempt can tell if a lost connection was an outage.
+    pub(super) fn suspects_outage(&self) -> bool {
+        self.history.lost && matches!(self.step, Step { action: Action::Wait, outcome: None, .. })
+    }
+
     pub(super) fn needs_attempt(&self) -> bool {
         matches!(self.step.action, Action::Wait | Action::WaitForPredecessor)
     }

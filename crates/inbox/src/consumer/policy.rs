@@ -9,7 +9,7 @@ use super::outcome::Outcome;
 use super::parking::Reason;
 use super::result::StepResult;
 use super::retry::{Pause, Retry};
-use super::status::NotReady;
+use super::status::{NotReady, Problem};
 use super::step::{Action, Cause, Step};
 
 /// After this many conflicts a message runs alone, so that it cannot keep losing to the other workers.
@@ -54,14 +54,22 @@ pub(super) enum Policy {
 }
 
 impl Policy {
-    /// Returns the step that follows the result of `last`, and updates the history.
+    /// Returns the step that follows the result of the last one, and updates the history.
     pub(super) fn next(
         self,
         settings: &Settings,
-        last: &Action,
+        last_step: &Step,
         history: &mut History,
         result: &StepResult,
     ) -> Step {
+        if matches!(
+            result,
+            StepResult::Counted(_) | StepResult::Early | StepResult::Conflict(_) | StepResult::Full
+        ) {
+            // The database works, so the next outage starts with a short pause.
+            history.outages = 0;
+        }
+        let last = &last_step.action;
         let backoff = if history.is_retry { WITHIN_RETRY } else { settings.retry };
         match result {
             // The end of every retry is stored, because it would otherwise count as a crash.
@@ -83,12 +91,14 @@ impl Policy {
                 history.lost = true;
                 Action::Wait.after(backoff.pause(1))
             }
-            StepResult::Lost(error) => Step::store(Cause::Lost, error),
+            StepResult::Lost(error) | StepResult::TimedOut(error) => Step::store(Cause::Lost, error),
             StepResult::Failed { error, .. } | StepResult::Conflict(error) => {
                 Step::store(Cause::Failed, error)
             }
             StepResult::Poison { error, .. } => Step::store(Cause::Poison, error),
-            StepResult::Locked(_) => last.after(ONE_SECOND),
+            StepResult::Locked(_) => {
+                Step { problem: last_step.problem.clone().filter(Problem::is_full), ..last.after(ONE_SECOND) }
+            }
             StepResult::Outage(error) => {
                 history.lost = false;
                 history.outages = history.outages.saturating_add(1);

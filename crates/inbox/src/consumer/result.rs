@@ -42,6 +42,8 @@ pub(super) enum StepResult {
     Conflict(String),
     /// The handler lost its connection.
     Lost(String),
+    /// The attempt has exceeded `handle_limit`.
+    TimedOut(String),
     /// A shutdown has ended a retry.
     Interrupted,
 

@@ -61,7 +61,7 @@ impl<C: Connect, H: Handle> Runner<C, H> {
 impl<C, H> Shared<C, H> {
     /// Asks the policy for the job's next step, and reports the result.
     pub(super) fn decide(&self, job: &mut Job, result: &StepResult) {
-        let step = self.policy.next(&self.settings, &job.step.action, &mut job.history, result);
+        let step = self.policy.next(&self.settings, &job.step, &mut job.history, result);
         job.due = Instant::now() + step.pause.jittered();
         let last = std::mem::replace(&mut job.step, step);
         self.reporter.report(job, &last.action, result);

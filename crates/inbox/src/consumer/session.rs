@@ -113,6 +113,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             loop {
                 runner.advance(job, &mut database).await;
                 match &job.step.problem {
+                    None if job.suspects_outage() => {}
                     None => break,
                     Some(problem) if problem.is_full() => shared.health.set_deliveries(Some(problem)),
                     Some(Problem { reason, detail }) => {
@@ -368,8 +369,8 @@ impl<C: Connect, H: Handle> Session<C, H> {
             TaskResult::Processed { key, delivery, database } => {
                 self.idle.extend(database);
                 let problem = delivery.job.step.problem.as_ref().map(|problem| problem.reason);
-                // Parking says nothing about the database.
-                if problem != Some(NotReady::Parking) {
+                // Neither parking nor one lost connection says whether the database works.
+                if problem != Some(NotReady::Parking) && !delivery.job.suspects_outage() {
                     self.note_database(problem != Some(NotReady::Database), now);
                 }
                 self.note_problem(&delivery);

@@ -41,6 +41,7 @@ pub(super) struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     Failed,
+    /// The connection was lost, or dropped at the time limit. An outage can be to blame for that.
     Lost,
     Early,
     Poison,

@@ -77,6 +77,9 @@ func nextInAnyMode(last step, h *history, r result) step {
 	case kindFailed, kindPoison:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
 	case kindLocked:
+		if last.problem == ReasonFull {
+			return last.repeat(time.Second, ReasonFull)
+		}
 		return last.repeat(time.Second, "")
 	case kindOutage:
 		h.lost = false
@@ -93,6 +96,7 @@ type parking struct {
 }
 
 func (p parking) next(last step, h *history, r result, now time.Time) step {
+	h.forgetOutages(r)
 	switch r.kind {
 	case kindCounted, kindHandled:
 		cause := last.cause
@@ -136,6 +140,7 @@ func (p parking) next(last step, h *history, r result, now time.Time) step {
 type deferring struct{}
 
 func (deferring) next(last step, h *history, r result, _ time.Time) step {
+	h.forgetOutages(r)
 	switch r.kind {
 	case kindBehind:
 		return step{action: actionStore}
@@ -165,6 +170,14 @@ func (deferring) next(last step, h *history, r result, _ time.Time) step {
 		}
 	}
 	return nextInAnyMode(last, h, r)
+}
+
+// forgetOutages lets the next outage start with a short pause, if the result shows that the database works.
+func (h *history) forgetOutages(r result) {
+	switch r.kind {
+	case kindCounted, kindEarly, kindConflict, kindFull:
+		h.outages = 0
+	}
 }
 
 func (s step) repeat(pause time.Duration, problem string) step {

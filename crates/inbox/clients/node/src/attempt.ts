@@ -71,7 +71,15 @@ export class Attempt<T> {
   async run(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, started] = [jobs[0] as Job, performance.now()];
     const refused = (error: unknown): [Job, Result][] => [[first, beforeHandler(error)]];
-    const results = await this.handle(jobs, handler).catch(refused);
+    let claim: Claim;
+    try {
+      claim = this.claimOf(first);
+    } catch (error) {
+      // Any other error means that the caller has passed something that is not a message.
+      if (!(error instanceof PoisonError)) throw error;
+      return refused(error);
+    }
+    const results = await this.handle(jobs, claim, handler).catch(refused);
     const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
     for (const job of jobs) job.ms = ms;
     const result = results[0]?.[1];
@@ -82,9 +90,8 @@ export class Attempt<T> {
   }
 
   /** Claims, handles and commits. Rejects if it has not reached a handler. */
-  private async handle(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
+  private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, progress, { signal }] = [jobs[0] as Job, new Progress(), this.options];
-    const claim = this.claimOf(first);
     if (first.message.redelivered && !first.noted && !first.taken) {
       const refusal = await this.store.noteStart(first, claim, first.alone || !this.concurrent);
       if (refusal) return [[first, refusal]];

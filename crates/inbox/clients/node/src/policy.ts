@@ -47,6 +47,8 @@ export class History {
 export abstract class Policy {
   /** Returns the step that follows the result of `last`, and updates the history. */
   next(last: Step, history: History, result: Result, now: number): Step {
+    // The database works, so the next outage starts with a short pause.
+    if (['counted', 'early', 'conflict', 'full'].includes(result.kind)) history.outages = 0;
     switch (result.kind) {
       case 'process':
       case 'duplicate':
@@ -70,7 +72,7 @@ export abstract class Policy {
       case 'poison':
         return { action: 'store', cause: result, reason: result.kind };
       case 'locked':
-        return repeat(last, 1000);
+        return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
         history.lost = false;
         const step: Step = this.outageExcuses(last) ? { action: 'wait' } : last;

@@ -73,6 +73,8 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
   process(message: Message & Properties, handler: Handler<T>): Promise<Outcome | 'deferred'> {
     const [job, { signal }] = [new Job(message), this];
     return this.enqueue(async () => {
+      const body: unknown = message.body;
+      if (typeof body !== 'string' && !ArrayBuffer.isView(body)) throw unexpected('a Buffer as body', body);
       for (;;) {
         await this.runner.advanceInTurn([job], handler);
         if (job.done) return job.verdict();

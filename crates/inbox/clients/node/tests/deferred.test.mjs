@@ -205,3 +205,11 @@ test('without the option, a rejected first number stays the next one', async (t)
   assert.match(lines.at(-1), /^old: stale: .* number 4, .* not handled \(aggregate order\/1\)$/);
   await assert.rejects(processor.runDue(succeed), /needs the option retryForMs/);
 });
+
+test('a malformed argument is refused instead of being taken for an outage', async (t) => {
+  const { processor } = open(t);
+  const headers = { aggregate_type: 'order', aggregate_id: Object.create(null) };
+  for (const malformed of [{ id: 'a' }, { body: {} }, { id: 'a', body: Buffer.alloc(0), headers }]) {
+    await assert.rejects(processor.process(malformed, assert.fail), TypeError);
+  }
+});

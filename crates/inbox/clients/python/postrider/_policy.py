@@ -57,6 +57,8 @@ class Policy(ABC):
 
     def next(self, last: Step, history: History, result: Result, now: float) -> Step:
         """Returns the step that follows the result of `last`, and updates the history."""
+        if result.kind in ("counted", "early", "conflict", "full"):
+            history.outages = 0  # The database works, so the next outage starts with a short pause.
         match result.kind:
             case "process" | "duplicate" | "stale":
                 # The end of every retry is stored, because it would otherwise count as a crash.
@@ -77,7 +79,7 @@ class Policy(ABC):
             case "poison":
                 return Step("store", result, "poison")
             case "locked":
-                return last.repeat(1)
+                return last.repeat(1, "full" if last.problem == "full" else None)
             case "outage":
                 history.lost = False
                 history.outages += 1

@@ -3,6 +3,7 @@ package postrider;
 import static postrider.Outage.doublingMillis;
 
 import java.time.Duration;
+import java.util.EnumSet;
 import java.util.Objects;
 import postrider.Result.Kind;
 
@@ -37,6 +38,9 @@ abstract class Policy {
 
     /** Returns the step that follows the result of the last one, and updates the history. */
     final Step next(Step last, History history, Result result, long nowNanos) {
+        if (EnumSet.of(Kind.COUNTED, Kind.EARLY, Kind.CONFLICT, Kind.FULL).contains(result.kind())) {
+            history.outages = 0; // The database works, so the next outage starts with a short pause.
+        }
         return switch (result.kind()) {
             // The end of every retry is stored, because it would otherwise count as a crash.
             case PROCESS, DUPLICATE, STALE ->
@@ -63,7 +67,7 @@ abstract class Policy {
             }
             case FAILED -> Step.store(result, "failed");
             case POISON -> Step.store(result, "poison");
-            case LOCKED -> last.repeat(1000, null);
+            case LOCKED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
             case OUTAGE -> {
                 history.lost = false;
                 var step = outageExcuses(last) ? Step.waitFor(0) : last;
