@@ -20,19 +20,38 @@ use crate::sql::target::RelayTarget;
 /// Reads the state of the server, slot, publication and tables and checks their coverage. Writes nothing.
 pub async fn inspect(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
     let mut inspection = inspect_catalog(admin, target).await?;
-    if inspection.has_coverage && inspection.record.is_some() {
+    while inspection.has_coverage && inspection.record.is_some() {
         // The version does not show a new table that takes a missing name.
         let all_exist = inspection.tables.iter().all(|table| table.exists);
         let version = inspection.coverage_version.as_deref().filter(|_| all_exist);
         let coverage = cached_coverage(admin, target, version).await?;
+        if has_table_appeared(admin, target, &inspection).await? {
+            inspection = inspect_catalog(admin, target).await?;
+            continue;
+        }
         // The problem may have appeared between the two queries, and the catalog is needed to explain it.
         if coverage.as_ref().is_some_and(|coverage| coverage.check().is_err()) {
             inspection = inspect_catalog(admin, target).await?;
         }
         inspection.coverage = coverage;
         inspect_poller(admin, target, &mut inspection).await?;
+        break;
     }
     Ok(inspection)
+}
+
+/// Whether a table that was missing in `inspection` exists now. A coverage that was read in between may then no longer
+/// mention that the earlier table was renamed, and the two together would look like a dropped table.
+async fn has_table_appeared(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<bool, Error> {
+    if inspection.tables.iter().all(|table| table.exists) {
+        return Ok(false);
+    }
+    let current = Box::pin(inspect_catalog(admin, target)).await?;
+    Ok(inspection.tables.iter().zip(&current.tables).any(|(before, now)| !before.exists && now.exists))
 }
 
 /// If the relay polls, replaces the facts about the slot and publication with those of the polling source.
@@ -175,12 +194,16 @@ pub(crate) async fn record_coverage(
     inspection: &mut Inspection,
     mode: Mode,
 ) -> Result<(), Error> {
-    if inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
+    while inspection.coverage.as_ref().is_some_and(|coverage| coverage.changed) {
         let poller = inspection.coverage.take().and_then(|coverage| coverage.poller);
         inspection.coverage = coverage::coverage(admin, target, mode).await?;
         if let Some(coverage) = &mut inspection.coverage {
             coverage.poller = poller;
         }
+        if !has_table_appeared(admin, target, inspection).await? {
+            break;
+        }
+        *inspection = Box::pin(inspect(admin, target)).await?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Outbox tables that are renamed, added, dropped or given partitions that cannot be streamed.
 
 use anyhow::Result;
+use testenv::eventually;
 
 use super::{COLUMNS, PARTITIONED, PLAIN, PRUNE, with_outbox};
 use crate::support::{LIMIT, TestEnv, expect, expect_fatal_error, wait_fatal_error};
@@ -36,6 +37,41 @@ async fn a_running_relay_follows_a_renamed_table_until_it_is_replaced() -> Resul
     env.execute("alter table o rename to x; insert into x default values; alter table x rename to o").await?;
     env.wait_messages(&env.ids_in("o").await?).await?;
     assert_eq!(env.gap_causes().await?, "");
+    relay.expect_drain().await
+}
+
+/// While the table `o` is missing, a check of the coverage waits for the advisory lock that is named after its mode. It
+/// also reports a change, so that the relay goes on to record the coverage.
+const PAUSE_CHECKS: &str = "
+    alter function postrider.check_coverage set schema public;
+    create function postrider.check_coverage(slot text, tables text[] = null, mode text = 'read', publication text = null)
+    returns jsonb language plpgsql as $$ begin
+        perform pg_advisory_xact_lock(hashtext(mode)) where to_regclass('public.o') is null;
+        return public.check_coverage(slot, tables, mode, publication)
+            || case when mode = 'read' and to_regclass('public.o') is null then jsonb_build_object('changed', true) else '{}' end;
+    end $$";
+
+#[tokio::test]
+async fn a_table_that_is_replaced_during_a_check_is_not_taken_for_dropped() -> Result<()> {
+    let env = with_outbox("replaced during a check", PLAIN).await?;
+    env.execute(PAUSE_CHECKS).await?;
+    let mut relay = env.start_relay().await?;
+    for mode in ["read", "stream"] {
+        env.execute(&format!(
+            "select pg_advisory_lock(hashtext('{mode}')); alter table o rename to o_{mode}"
+        ))
+        .await?;
+        let waiting = "select count(*)::text from pg_stat_activity where datname = current_database() and wait_event = 'advisory'";
+        eventually("a check to pause", LIMIT, async || Ok((env.text(waiting).await? != "0").then_some(())))
+            .await?;
+        env.execute(&format!(
+            "create table o (like o_{mode} including all); alter publication p add table o"
+        ))
+        .await?;
+        env.execute("select pg_advisory_unlock_all()").await?;
+        env.wait_acknowledged().await?;
+        env.wait_message(&env.write_event_into("o").await?).await?;
+    }
     relay.expect_drain().await
 }
 
