@@ -90,9 +90,9 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
     );
     let (exclusive, concurrent): (Vec<_>, Vec<_>) =
         checks.into_iter().partition(|check| check.is_exclusive());
+    checks::run(root, &exclusive, &report).await;
     let runtime = Handle::current();
     workers::run(jobs, shared_pair, &report, || runtime.block_on(checks::run(root, &concurrent, &report)));
-    checks::run(root, &exclusive, &report).await;
     drop(containers);
     Ok(report.finish())
 }

@@ -60,9 +60,10 @@ impl Check {
         }
     }
 
-    /// Whether the check must wait until the tests have finished. The benchmark needs an idle machine.
+    /// Whether the check runs alone, before the tests. The benchmark needs an idle machine. A compiler keeps all cores busy,
+    /// and RabbitMQ then takes so long to start that a test can time out.
     pub(super) fn is_exclusive(self) -> bool {
-        self == Self::Bench
+        matches!(self, Self::Clippy | Self::Rustdoc | Self::Semver | Self::Doctests | Self::Bench)
     }
 
     async fn run(self, root: &Path, report: &Report) -> Result<()> {
