@@ -1,4 +1,4 @@
-//! What the programs of `cargo xtask` share. They run the relay as a program and do not link its crates.
+//! The code that the programs of `cargo xtask` share. They run the relay as a program and do not link its crates.
 //!
 //! | Package | Commands |
 //! | --- | --- |

@@ -117,7 +117,7 @@ impl Policy {
         self != Self::Parking
     }
 
-    /// Whether a failure is forgotten if an outage keeps it from being stored.
+    /// Returns true if the policy ignores a failure that could not be stored because of an outage.
     fn outage_excuses(self, cause: Cause) -> bool {
         matches!((self, cause), (_, Cause::Lost) | (Self::Parking, Cause::Failed))
     }

@@ -14,7 +14,7 @@ pub(super) fn count() -> usize {
     pair::turns()
 }
 
-/// Runs `jobs` in their order. One worker runs the checks first, so that their failures appear early.
+/// Runs `jobs` in their order. One worker first runs the checks that may share the machine with tests.
 ///
 /// Fault tests write at a fixed rate, so they need more CPU time when they are slowed down. Only every third worker
 /// starts with them, which spreads them over the run.
