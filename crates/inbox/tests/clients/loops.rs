@@ -102,6 +102,8 @@ impl Subject {
             batch_size,
             batch_wait: Duration::from_millis(10),
             retry_for: defers.then_some(Duration::from_secs(24 * 3600)),
+            partitions: 0,
+            statement_timeout: None,
             variable: None,
         };
         adjust(&mut settings);
@@ -145,6 +147,11 @@ impl Loop {
             .env("PREFETCH", settings.prefetch.to_string())
             .env("EARLY_WAIT_MS", settings.early_wait.as_millis().to_string())
             .env("RETRY_FOR_MS", settings.retry_for.unwrap_or_default().as_millis().to_string())
+            .env("PARTITIONS", settings.partitions.to_string())
+            .env(
+                "STATEMENT_TIMEOUT_MS",
+                settings.statement_timeout.unwrap_or_default().as_millis().to_string(),
+            )
             .env("WORKERS", settings.workers.to_string())
             .env("BATCH_SIZE", settings.batch_size.to_string())
             .env("BATCH_WAIT_MS", settings.batch_wait.as_millis().to_string());

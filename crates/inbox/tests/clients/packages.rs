@@ -11,7 +11,7 @@ use crate::project::{Language, Project, run};
 
 #[tokio::test]
 async fn python() -> Result<()> {
-    let project = Project::of_library(Language::Python).await?.with_decisions()?;
+    let project = Project::of_library(Language::Python).await?.with_tables()?;
     let checks = r#". .venv/bin/activate
         python -m unittest discover "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
@@ -55,7 +55,7 @@ async fn check_python_monitoring(project: &Project) -> Result<()> {
 
 #[tokio::test]
 async fn typescript() -> Result<()> {
-    let project = Project::of_library(Language::TypeScript).await?.with_decisions()?;
+    let project = Project::of_library(Language::TypeScript).await?.with_tables()?;
     run_with_database(project.shell(r#"cd "$CLIENTS/node" && npm run lint && npx tsc --noEmit && npm test"#))
         .await?;
     check_example(project.program(&project.example.run)).await?;
@@ -64,7 +64,7 @@ async fn typescript() -> Result<()> {
 
 #[tokio::test]
 async fn go() -> Result<()> {
-    let project = Project::of_library(Language::Go).await?.with_decisions()?;
+    let project = Project::of_library(Language::Go).await?.with_tables()?;
     let checks = r#"cd "$CLIENTS/go"
         gofmt -d . && test -z "$(gofmt -l .)"
         go vet -C internal/driver
@@ -76,7 +76,7 @@ async fn go() -> Result<()> {
 
 #[tokio::test]
 async fn java() -> Result<()> {
-    let project = Project::of_library(Language::Java).await?.with_decisions()?;
+    let project = Project::of_library(Language::Java).await?.with_tables()?;
     let checks = r#"cd "$CLIENTS/java"
         mvn -q -B checkstyle:check test dependency:copy-dependencies -DoutputDirectory=jars
         javac -Xlint:all,-classfile -Werror -cp 'jars/*' -d target/lint $(find . -name '*.java')"#;

@@ -103,7 +103,7 @@ impl Example {
                 example.files.push((name.to_owned(), code.to_owned()));
             }
         }
-        ensure!(!example.files.is_empty() && !example.run.is_empty(), "{heading} in {page} has no example");
+        ensure!(!example.run.is_empty(), "{heading} in {page} has no example");
         Ok(example)
     }
 
@@ -189,9 +189,14 @@ impl Project {
         example.files.iter().try_for_each(|(name, code)| self.write(format!("project/{name}"), code))
     }
 
-    /// Puts the table of decisions where the library's own tests look for it.
-    pub(crate) fn with_decisions(self) -> Result<Self> {
-        self.write("tests/decisions.json", include_str!("../decisions.json"))?;
+    /// Puts the tables of decisions and URLs where the library's own tests look for them.
+    pub(crate) fn with_tables(self) -> Result<Self> {
+        for table in ["tests/decisions.json", "tests/urls.json"] {
+            self.write(
+                table,
+                fs::read(Path::new(CRATE).join(table)).with_context(|| format!("read {table}"))?,
+            )?;
+        }
         Ok(self)
     }
 

@@ -32,6 +32,10 @@ pub(crate) struct DriverSettings {
     pub(crate) batch_size: usize,
     pub(crate) batch_wait: Duration,
     pub(crate) retry_for: Option<Duration>,
+    /// 0 consumes a plain queue.
+    pub(crate) partitions: u16,
+    /// `None` selects the default of the library.
+    pub(crate) statement_timeout: Option<Duration>,
     /// An environment variable. The Rust driver, which is not a process, understands only `METRICS_PORT`.
     pub(crate) variable: Option<(&'static str, String)>,
 }
