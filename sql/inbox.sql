@@ -891,7 +891,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 8 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 9 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 

@@ -9,6 +9,10 @@
 --   Once a second       Call inbox_take. If it returns a message, claim that with inbox_claim_in_order, handle it,
 --                       commit or roll back, and then call inbox_settle.
 --
+-- A retry costs more than a delivery, so an aggregate must get back to ordinary deliveries while its traffic continues.
+-- Once its head has been handled, it is catching up: its next head is taken first (see inbox_priority), and new
+-- deliveries are stored more slowly than stored ones are handled (see inbox_admit).
+--
 -- The handler's transaction reads the table of deferred messages, but never writes or locks it. The inbox row alone
 -- guarantees one effect. Every function that writes runs in a short READ COMMITTED transaction of its own, under an
 -- advisory lock on the aggregate. No function waits for a handler while it holds that lock.
@@ -72,8 +76,23 @@ create table if not exists postrider.inbox_deferred (
     bytes          bigint not null,
     content_sha256 bytea not null,
     properties     bytea not null,          -- everything but the body, in the caller's format
-    body           bytea not null
+    body           bytea not null,
+    priority       smallint not null default 3,  -- of a head: see inbox_priority
+    credit         integer,                 -- of a head whose aggregate is catching up: see inbox_admit
+    taken_at       timestamptz,             -- when the latest attempt began
+    failed_seconds float8 not null default 0    -- how long its failed retries have taken together
 );
+
+if exists (select from pg_class c where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred'
+    and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
+        '{priority, credit, taken_at, failed_seconds}') then
+    step := 'columns of the table postrider.inbox_deferred';
+    alter table postrider.inbox_deferred
+        add column if not exists priority smallint not null default 3,
+        add column if not exists credit integer,
+        add column if not exists taken_at timestamptz,
+        add column if not exists failed_seconds float8 not null default 0;
+end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_order') then
     step := 'index postrider.inbox_deferred_order';
@@ -84,6 +103,18 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     step := 'index postrider.inbox_deferred_due';
     create index if not exists inbox_deferred_due on postrider.inbox_deferred
         (consumer, queue, due_at) where due_at is not null;
+end if;
+
+-- The names form an array so that the planner cannot use the previous index in place of this one, or the reverse.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_priority') then
+    step := 'index postrider.inbox_deferred_priority';
+    create index if not exists inbox_deferred_priority on postrider.inbox_deferred
+        ((array[consumer, queue]), priority, due_at) where due_at is not null;
+end if;
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_credit') then
+    step := 'index postrider.inbox_deferred_credit';
+    create index if not exists inbox_deferred_credit on postrider.inbox_deferred (key, due_at) where credit is not null;
 end if;
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_id') then
@@ -122,6 +153,22 @@ create table if not exists postrider.inbox_usage (
     messages   bigint not null,
     bytes      bigint not null,
     counted_at timestamptz not null
+);
+
+-- When the heads of a priority may next have an attempt ahead of more urgent ones. See inbox_turn_has_come.
+create table if not exists postrider.inbox_turn (
+    consumer   text not null,
+    queue      text not null,
+    priority   smallint not null,
+    not_before timestamptz not null,
+    primary key (consumer, queue, priority)
+);
+
+-- The queues whose partitions a consumer reads with one handler. See inbox_adopt_partitions.
+create table if not exists postrider.inbox_partitioned (
+    consumer text not null,
+    queue    text not null,
+    primary key (consumer, queue)
 );
 
 -- The limits of a consumer.
@@ -170,6 +217,210 @@ begin
 end
 $$;
 revoke execute on function postrider.inbox_check_failure from public;
+
+-- The name of a partition without its number, such as billing for billing.3, or null for any other queue.
+create or replace function postrider.inbox_base_name(queue text)
+returns text language sql immutable security definer set search_path = pg_catalog, pg_temp as $$
+    select substring(queue from '^(.+)[.](?:0|[1-9][0-9]{0,2})$')
+$$;
+revoke execute on function postrider.inbox_base_name from public;
+
+-- The name under which the messages of a queue are stored. A caller that stores one waits for inbox_adopt_partitions.
+create or replace function postrider.inbox_owning_queue(consumer text, queue text, storing boolean default false)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+begin
+    if queue !~ '[.][0-9]+$' then
+        return queue;
+    elsif storing then
+        perform pg_advisory_xact_lock_shared(1886352250, hashtext(consumer));
+    end if;
+    return coalesce((select max(p.queue) from postrider.inbox_partitioned p
+        where p.consumer = consumer and p.queue in (queue, postrider.inbox_base_name(queue))), queue);
+end
+$$;
+revoke execute on function postrider.inbox_owning_queue from public;
+
+-- Makes the deferred messages of a queue's partitions belong to the queue itself, and returns how many it has moved.
+-- From then on, a process that still reads a single partition also stores and takes them under the queue's name.
+create or replace function postrider.inbox_adopt_partitions(consumer text, queue text)
+returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_variable
+declare
+    moved bigint;
+begin
+    perform postrider.inbox_require_read_committed();
+    perform postrider.inbox_check(consumer, '-', '');
+    if (octet_length(queue) between 1 and 255) is not true then
+        raise exception 'queue must have 1 to 255 bytes' using errcode = 'PR004';
+    end if;
+    insert into postrider.inbox_partitioned values (consumer, queue) on conflict do nothing;
+    if not found then
+        return 0;
+    end if;
+    perform pg_advisory_xact_lock(1886352250, hashtext(consumer));
+    -- A time in the past could lie behind the bookmark of inbox_take.
+    update postrider.inbox_deferred d
+        set queue = queue, due_at = case when d.due_at < clock_timestamp() then clock_timestamp() else d.due_at end
+        where d.consumer = consumer and d.queue <> queue and postrider.inbox_owning_queue(consumer, d.queue) = queue;
+    get diagnostics moved = row_count;
+    return moved;
+end
+$$;
+revoke execute on function postrider.inbox_adopt_partitions from public;
+grant execute on function postrider.inbox_adopt_partitions to postrider_consumer;
+
+-- Returns a warning if the consumer has deferred messages that the caller will not retry, and otherwise null.
+-- A caller that runs no retries passes no queue.
+create or replace function postrider.inbox_stranded(consumer text, queue text default null)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    own    text := postrider.inbox_owning_queue(consumer, queue);
+    queues text;
+begin
+    with recursive stored (name) as (
+        select min(d.queue) from postrider.inbox_deferred d where d.consumer = consumer and d.due_at is not null
+        union all
+        select (select min(d.queue) from postrider.inbox_deferred d
+            where d.consumer = consumer and d.queue > s.name and d.due_at is not null)
+        from stored s where s.name is not null)
+    select case count(*) when 1 then 'queue ' else 'queues ' end || string_agg('"' || s.name || '"', ', ') into queues
+        from stored s where s.name is not null and s.name is distinct from own;
+    return 'the consumer ' || consumer || ' has deferred messages from the ' || queues || case
+        when queue is null then '. This process has no retry_for, so it does not retry them, and later messages'
+            || ' overtake them. Set retry_for until `postrider inbox list` shows none.'
+        else ', but this process retries only those from "' || own || '". If no other process retries them,'
+            || ' move them as described under "Renaming a queue" in deferred-messages.md.' end;
+end
+$$;
+revoke execute on function postrider.inbox_stranded from public;
+grant execute on function postrider.inbox_stranded to postrider_consumer;
+
+-- The priority of a head that is not running. Of the heads that are due, inbox_take prefers the lowest number:
+--   0        is set by inbox_take, for an attempt after which the message has to run alone unless it finishes
+--   1        its aggregate is catching up
+--   2        it has not failed, or it is stopped and only has to be compared with the inbox
+--   3 to 10  it has failed; the more time its attempts have wasted, the higher the number
+--
+-- Each failure counts as 10 ms more than it took, because the duration of the first is unknown.
+create or replace function postrider.inbox_priority(head postrider.inbox_deferred)
+returns smallint language plpgsql immutable security definer set search_path = pg_catalog, pg_temp as $$
+begin
+    return case
+        when head.credit is not null then 1
+        when head.state = 'stopped' then 2
+        else 2 + width_bucket(head.failed_seconds + head.attempts * 0.01,
+            '{0.005, 0.015, 0.1, 0.4, 1.6, 6.4, 25, 100}'::float8[]) end;
+end
+$$;
+revoke execute on function postrider.inbox_priority from public;
+
+-- Whether a priority that is being passed over may have one attempt, so that no head waits for ever. After each attempt,
+-- its priority has to wait twenty times as long as the attempt took. If the result is true, no other transaction gets
+-- the same result until the caller's has ended.
+create or replace function postrider.inbox_turn_has_come(consumer text, queue text, priority integer, moment timestamptz)
+returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+begin
+    perform from postrider.inbox_turn t
+        where t.consumer = consumer and t.queue = queue and t.priority = priority and t.not_before <= moment
+        for update skip locked;
+    if found then
+        return true;
+    end if;
+    perform from postrider.inbox_turn t where t.consumer = consumer and t.queue = queue and t.priority = priority;
+    if not found and pg_try_advisory_xact_lock(1886352251, hashtext(consumer)) then
+        insert into postrider.inbox_turn values (consumer, queue, priority, clock_timestamp() + interval '1 second')
+            on conflict do nothing;
+    end if;
+    return false;
+end
+$$;
+revoke execute on function postrider.inbox_turn_has_come from public;
+
+-- Sets the time of the next turn of a head's priority, unless another transaction is doing so.
+create or replace function postrider.inbox_postpone_turn(head postrider.inbox_deferred, pause interval)
+returns void language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+begin
+    update postrider.inbox_turn t set not_before = clock_timestamp() + pause
+        where t.ctid = (select o.ctid from postrider.inbox_turn o
+            where o.consumer = head.consumer and o.queue = head.queue and o.priority = head.priority
+            for update skip locked);
+end
+$$;
+revoke execute on function postrider.inbox_postpone_turn from public;
+
+-- Returns the priorities that have due heads, in the order in which inbox_take tries them. `starts` has, for each
+-- priority from 0 on, a time before which it has no due head. Those times are returned as they are now.
+create or replace function postrider.inbox_due_priorities(
+    consumer     text,
+    queue        text,
+    earliest     timestamptz,
+    moment       timestamptz,
+    inout starts timestamptz[],
+    out priorities integer[]
+)
+language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+#variable_conflict use_variable
+declare
+    head     record;
+    crowding interval := '0';
+    promoted boolean := false;
+begin
+    priorities := '{}';
+    for candidate in 0..10 loop
+        select d.due_at, d.failed_seconds / greatest(d.attempts, 1) * interval '1 second' as usual_duration into head
+            from postrider.inbox_deferred d
+            where array[d.consumer, d.queue] = array[consumer, queue] and d.priority = candidate
+            and d.due_at between greatest(starts[candidate + 1], earliest) and moment order by d.due_at limit 1;
+        starts[candidate + 1] := coalesce(head.due_at, moment);
+        continue when head.due_at is null;
+        -- A turn can make one more aggregate catch up. If too many did so at once, none would get far. Turns therefore
+        -- become rarer as those aggregates wait for each other.
+        if candidate = 1 then
+            crowding := 30 * (moment - head.due_at);
+        end if;
+        if priorities[1] > 0 and not promoted and moment - head.due_at > interval '2 seconds' + 20 * head.usual_duration
+        then
+            promoted := postrider.inbox_turn_has_come(consumer, queue, candidate, moment - crowding);
+            if promoted then
+                priorities := candidate || priorities;
+                continue;
+            end if;
+        end if;
+        priorities := priorities || candidate;
+    end loop;
+end
+$$;
+revoke execute on function postrider.inbox_due_priorities from public;
+
+-- Whether a delivery may be stored behind the head of an aggregate now. While the aggregate is catching up, each handled
+-- message earns one credit and each stored one costs two. It therefore becomes empty after about twice as many
+-- retries as it had messages, however busy it is. Nothing waits for a head that has not moved for three seconds, because
+-- it may hang or have no worker. The caller has locked the aggregate.
+create or replace function postrider.inbox_admit(key uuid)
+returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+declare
+    recently timestamptz := clock_timestamp() - interval '3 seconds';
+    head     record;
+begin
+    select d.number, d.credit into head from postrider.inbox_deferred d
+        where d.key = inbox_admit.key and d.credit is not null and d.due_at > recently
+        and coalesce(d.taken_at, d.due_at) > recently order by d.due_at limit 1;
+    if head.credit >= 2 then
+        update postrider.inbox_deferred d set credit = head.credit - 2 where d.number = head.number;
+    end if;
+    return coalesce(head.credit >= 2, true);
+end
+$$;
+revoke execute on function postrider.inbox_admit from public;
 
 -- The rank of the last stored message of an aggregate, or null if it has none. The index is read backwards, because
 -- the entries of handled messages remain at the front until the table is vacuumed.
@@ -241,14 +492,16 @@ $$;
 revoke execute on function postrider.inbox_skip_discarded from public;
 
 -- Takes a message out of its aggregate. A mismatch is kept for an operator, and any other message is deleted. If it
--- was the head, the next message becomes the head and is due at once. The caller has locked the aggregate.
+-- was the head, the next message becomes the head and is due at once. Unless an operator has discarded the message, the
+-- aggregate is then catching up. It starts with a little credit, so that the deliveries of a quiet one never wait.
+-- The caller has locked the aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
 returns void language plpgsql security definer set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     if verdict = 'mismatch' then
         update postrider.inbox_deferred d
-            set key = null, state = 'stopped', reason = 'mismatch', running = null, due_at = null,
+            set key = null, state = 'stopped', reason = 'mismatch', running = null, due_at = null, credit = null,
                 stopped_at = clock_timestamp(), last_error = 'another message has this id and a different body'
             where d.number = message.number;
     else
@@ -256,7 +509,10 @@ begin
     end if;
     perform postrider.inbox_skip_discarded(message);
     if message.state <> 'blocked' then
-        update postrider.inbox_deferred d set state = 'retrying', due_at = clock_timestamp()
+        update postrider.inbox_deferred d
+            set state = 'retrying', due_at = clock_timestamp(), taken_at = null,
+                priority = case verdict when 'discarded' then 2 else 1 end,
+                credit = case when verdict <> 'discarded' then coalesce(message.credit + 1, 4) end
             where d.number = (select n.number from postrider.inbox_deferred n
                 where n.key = message.key and (n.key, n.rank, n.number) > (message.key, message.rank, message.number)
                 order by n.rank, n.number limit 1);
@@ -290,6 +546,7 @@ begin
         head.stopped_at := moment;
         head.due_at := moment + interval '1 second';
     end if;
+    head.credit := null;
     return head;
 end
 $$;
@@ -395,7 +652,7 @@ revoke execute on function postrider.inbox_start_in_order from public;
 grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 
 -- Stores a delivered message that was not handled. Commit, and then acknowledge the message unless the result is
--- `full`. The reason says what happened:
+-- `full` or `hold`. The reason says what happened:
 --   null      the verdict was defer
 --   failed    the handler failed, and is tried again for retry_for
 --   early     the verdict was early; this is treated as a failure
@@ -407,6 +664,9 @@ grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 --   retrying, blocked, stopped  the message is stored in this state, by this call or by an earlier one
 --   duplicate, stale            as for a claim; nothing was stored
 --   full                        the consumer has reached its limit; nothing was stored, so call again later
+--   hold                        the aggregate is catching up; nothing was stored, so claim the message again shortly
+--
+-- The result is `hold` only if the reason is null, and the transaction has set postrider.may_hold to on.
 --
 -- If the transaction that was rolled back had claimed earlier messages of the aggregate, handle or store those first.
 -- A message without a usable id is stored as stopped, with the reason `invalid`. Like a mismatch, it blocks no other.
@@ -432,6 +692,7 @@ declare
     known     text;
     last_rank bigint;
     displaced bigint;
+    may_hold  boolean := reason is null and current_setting('postrider.may_hold', true) = 'on';
 begin
     perform postrider.inbox_require_read_committed();
     perform postrider.inbox_check(consumer, '-', source);
@@ -439,6 +700,7 @@ begin
     if body is null or properties is null or queue is null or octet_length(queue) > 255 then
         raise exception 'body, properties and queue (up to 255 bytes) must not be null' using errcode = 'PR004';
     end if;
+    queue := postrider.inbox_owning_queue(consumer, queue, storing => true);
     message.consumer := consumer;
     message.source := source;
     message.message_id := case when octet_length(message_id) between 1 and 255 then message_id end;
@@ -447,6 +709,7 @@ begin
     message.content_sha256 := sha256(body);
     message.bytes := octet_length(body)::bigint + octet_length(properties);
     message.attempts := 0;
+    message.failed_seconds := 0;
 
     if message.message_id is null then
         known := 'invalid';
@@ -495,6 +758,12 @@ begin
             select case when d.rank > message.rank then d.number end into displaced
                 from postrider.inbox_deferred d where d.key = message.key order by d.rank, d.number limit 1;
         end if;
+        -- The aggregate can have become empty since the claim. Storing the message would defer the next ones again.
+        if may_hold and displaced is null then
+            if last_rank is null or not postrider.inbox_admit(message.key) then
+                return 'hold';
+            end if;
+        end if;
         if last_rank is not null and displaced is null then
             message.state := 'blocked';
         elsif reason is null or reason = 'mismatch' then
@@ -511,30 +780,77 @@ begin
     end if;
     update postrider.inbox_deferred d
         set state = 'blocked', due_at = null, running = null, attempts = 0, crashes = 0, failing_since = null,
-            stopped_at = null, reason = null, last_error = null
+            stopped_at = null, reason = null, last_error = null, credit = null, failed_seconds = 0, priority = 2
         where d.number = displaced;
     insert into postrider.inbox_deferred (
         consumer, queue, source, message_id, aggregate, seq, key, rank, state, reason, last_error, attempts,
-        failing_since, stopped_at, due_at, bytes, content_sha256, properties, body)
+        failing_since, stopped_at, due_at, bytes, content_sha256, properties, body, priority)
     values (
         consumer, queue, source, message.message_id, aggregate, message.seq, message.key, message.rank, message.state,
         message.reason, message.last_error, message.attempts, message.failing_since, message.stopped_at,
-        message.due_at, message.bytes, message.content_sha256, properties, body);
+        message.due_at, message.bytes, message.content_sha256, properties, body, postrider.inbox_priority(message));
     return message.state;
 end
 $$;
 revoke execute on function postrider.inbox_defer from public;
 grant execute on function postrider.inbox_defer to postrider_consumer;
 
--- Starts an attempt at the head that has been due for longest. It never waits. Commit before the claim, so that the
--- attempt counts even if it ends the process. The verdicts are:
+-- Starts an attempt at a head that is due, or does the housekeeping that it needs instead. Returns a verdict of
+-- inbox_take, or null if the head is stopped. The caller has locked the aggregate.
+create or replace function postrider.inbox_start_retry(head postrider.inbox_deferred, alone boolean, moment timestamptz)
+returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
+declare
+    known text := postrider.inbox_known(head);
+begin
+    if known in ('duplicate', 'mismatch') or known = 'stale' and head.state = 'stopped' then
+        perform postrider.inbox_remove(head, known);
+        return 'again';
+    elsif head.state = 'stopped' then
+        -- Another process may have been handling a copy when this one was stopped. The intervals double.
+        update postrider.inbox_deferred d set due_at = moment + greatest(moment - head.stopped_at, interval '1 second')
+            where d.number = head.number;
+        return null;
+    elsif not pg_try_advisory_xact_lock(1886352247, (head.number % 2147483648)::integer) then
+        update postrider.inbox_deferred d set due_at = moment + interval '10 seconds' where d.number = head.number;
+        return 'slow';
+    elsif head.priority = 0 and not alone then
+        return 'alone';
+    end if;
+
+    head.crashes := head.crashes + (head.running is not distinct from 'alone')::integer;
+    if head.crashes >= 3 then
+        update postrider.inbox_deferred d
+            set state = 'stopped', reason = 'crashed', running = null, crashes = head.crashes,
+                last_error = 'the process crashed, froze or was killed while the handler was running',
+                stopped_at = moment, due_at = moment + interval '1 second', priority = 2, credit = null
+            where d.number = head.number;
+        return null;
+    end if;
+    update postrider.inbox_deferred d
+        set running = case when alone then 'alone' else 'beside others' end, crashes = head.crashes,
+            takes = head.takes + 1, taken_at = moment, due_at = moment + interval '10 seconds',
+            priority = case when alone or head.running is not null then 0 else head.priority end
+        where d.number = head.number;
+    -- inbox_settle replaces this pause when it knows how long the attempt took.
+    if head.priority > 1 then
+        perform postrider.inbox_postpone_turn(head, interval '1 minute');
+    end if;
+    return 'retry';
+end
+$$;
+revoke execute on function postrider.inbox_start_retry from public;
+
+-- Starts an attempt at a head that is due. Within a priority, it takes the one that has been due for longest. It waits for
+-- no lock. Commit before the claim, so that the attempt counts even if it ends the process. The verdicts are:
 --   retry  claim and handle the returned message, and then pass its number and attempt to inbox_settle
 --   idle   nothing is due: call again in about a second
---   again  the call has only done housekeeping: call again at once
---   alone  an earlier attempt did not finish: call again with `alone` when no other handler is running
+--   again  the call has only done housekeeping, or the next head was locked: call again at once
+--   alone  earlier attempts did not finish: call again with `alone` when no other handler is running
 --   slow   another attempt has been running for long: call inbox_heartbeat, and then call again
 --
 -- As in inbox_start_attempt, a crash is blamed on a message only if it ran alone. Three such crashes in a row stop it.
+-- A message has to run alone only after two unfinished attempts in a row, so that one kill holds up nothing.
 -- A head is offered again ten seconds after it was taken, unless its claim is still open.
 --
 -- Pass the returned bookmark to the next call. It lets that call skip the index entries of finished attempts, which
@@ -560,12 +876,15 @@ set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set j
 #variable_conflict use_variable
 declare
     moment     timestamptz := clock_timestamp();
-    start_at   timestamptz := to_timestamp(nullif(split_part(bookmark, ' ', 1), '')::float8);
-    rewound_at timestamptz := to_timestamp(nullif(split_part(bookmark, ' ', 2), '')::float8);
+    -- The bookmark lists where to look for any due head, when it was last ignored, and where each priority starts.
+    marks      timestamptz[] := array(select to_timestamp(mark::float8) from string_to_table(bookmark, ' ') mark);
+    starts     timestamptz[] := '{}';
     first_due  timestamptz;
+    priorities integer[] := '{}';
+    preferred  integer;
     candidate  record;
     head       postrider.inbox_deferred;
-    known      text;
+    contended  boolean := false;
     examined   integer := 0;
 begin
     perform postrider.inbox_require_read_committed();
@@ -573,71 +892,63 @@ begin
     if queue is null or alone is null then
         raise exception 'queue and alone must not be null' using errcode = 'PR004';
     end if;
-    if (moment - rewound_at between interval '0' and interval '1 minute') is not true then
-        start_at := '-infinity';
-        rewound_at := moment;
+    queue := postrider.inbox_owning_queue(consumer, queue);
+    if (moment - marks[2] between interval '0' and interval '1 minute') is not true then
+        marks := array['-infinity', moment];
     end if;
     -- If the server crashes before this commit is on disk, the message is only taken again.
     if pg_current_xact_id_if_assigned() is null then
         perform set_config('synchronous_commit', 'off', true);
     end if;
 
+    select d.due_at into first_due from postrider.inbox_deferred d
+        where d.consumer = consumer and d.queue = queue and d.due_at between marks[1] and moment
+        order by d.due_at limit 1;
+    if found then
+        select due.* into starts, priorities
+            from postrider.inbox_due_priorities(consumer, queue, first_due, moment, marks[3:]) due;
+    end if;
+
     verdict := 'idle';
-    for candidate in select d.number, d.key, d.due_at from postrider.inbox_deferred d
-        where d.consumer = consumer and d.queue = queue and d.due_at between start_at and moment order by d.due_at
-    loop
-        first_due := coalesce(first_due, candidate.due_at);
-        continue when not pg_try_advisory_xact_lock(1886352246, hashtext(candidate.key::text));
-        -- Each lock is held until the commit, so their number is limited.
-        examined := examined + 1;
-        if examined > 20 then
+    <<search>>
+    foreach preferred in array priorities loop
+        for candidate in select d.number, d.key, d.due_at from postrider.inbox_deferred d
+            where array[d.consumer, d.queue] = array[consumer, queue] and d.priority = preferred
+            and d.due_at between starts[preferred + 1] and moment order by d.due_at
+        loop
+            if not pg_try_advisory_xact_lock(1886352246, hashtext(candidate.key::text)) then
+                contended := contended or candidate.due_at > moment - interval '3 seconds';
+                continue;
+            end if;
+            select * into head from postrider.inbox_deferred d where d.number = candidate.number;
+            if head.due_at <= moment then
+                verdict := coalesce(postrider.inbox_start_retry(head, alone, moment), verdict);
+                exit search when verdict in ('retry', 'slow', 'alone');
+            end if;
+            -- Each lock is held until the commit, so their number is limited.
+            examined := examined + 1;
+            if examined >= 20 then
+                verdict := 'again';
+                exit search;
+            end if;
+        end loop;
+        -- The deliveries of a busy aggregate lock it for much of the time. Its head must not lose a second, or its place
+        -- to a less urgent one, whenever that happens. A lock that lasts is passed over.
+        if contended then
+            perform pg_sleep(0.005);
             verdict := 'again';
-            exit;
         end if;
-        select * into head from postrider.inbox_deferred d where d.number = candidate.number;
-        continue when (head.due_at <= moment) is not true;
-
-        known := postrider.inbox_known(head);
-        if known in ('duplicate', 'mismatch') or known = 'stale' and head.state = 'stopped' then
-            perform postrider.inbox_remove(head, known);
-            verdict := 'again';
-            continue;
-        elsif head.state = 'stopped' then
-            -- Another process may have been handling a copy when this one was stopped. The intervals double.
-            update postrider.inbox_deferred d
-                set due_at = moment + greatest(moment - head.stopped_at, interval '1 second')
-                where d.number = head.number;
-            continue;
-        elsif not pg_try_advisory_xact_lock(1886352247, (head.number % 2147483648)::integer) then
-            update postrider.inbox_deferred d set due_at = moment + interval '10 seconds' where d.number = head.number;
-            verdict := 'slow';
-            exit;
-        elsif head.running is not null and not alone then
-            verdict := 'alone';
-            exit;
-        end if;
-
-        head.crashes := head.crashes + (head.running is not distinct from 'alone')::integer;
-        if head.crashes >= 3 then
-            update postrider.inbox_deferred d
-                set state = 'stopped', reason = 'crashed', running = null, crashes = head.crashes,
-                    last_error = 'the process crashed, froze or was killed while the handler was running',
-                    stopped_at = moment, due_at = moment + interval '1 second'
-                where d.number = head.number;
-            continue;
-        end if;
-        update postrider.inbox_deferred d
-            set running = case when alone then 'alone' else 'beside others' end, crashes = head.crashes,
-                takes = head.takes + 1, due_at = moment + interval '10 seconds'
-            where d.number = head.number;
-        select 'retry', head.number, head.takes + 1, head.source, head.message_id, head.aggregate, head.seq,
-                head.properties, head.body
-            into verdict, number, attempt, source, message_id, aggregate, seq, properties, body;
-        exit;
+        exit when verdict = 'again';
     end loop;
+    if verdict = 'retry' then
+        select head.number, head.takes + 1, head.source, head.message_id, head.aggregate, head.seq,
+                head.properties, head.body
+            into number, attempt, source, message_id, aggregate, seq, properties, body;
+    end if;
     -- The microsecond makes up for the rounding of to_timestamp.
-    bookmark := extract(epoch from least(first_due, moment - interval '2 seconds') - interval '1 microsecond')
-        || ' ' || extract(epoch from rewound_at - interval '1 microsecond');
+    bookmark := array_to_string(array(
+        select extract(epoch from least(mark, moment - interval '2 seconds') - interval '1 microsecond')
+        from unnest(array[first_due, marks[2]] || starts) mark), ' ');
 end
 $$;
 revoke execute on function postrider.inbox_take from public;
@@ -659,9 +970,11 @@ returns text language plpgsql security definer set search_path = pg_catalog, pg_
 set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 #variable_conflict use_variable
 declare
-    message postrider.inbox_deferred;
-    known   text;
-    skipped boolean;
+    message    postrider.inbox_deferred;
+    known      text;
+    skipped    boolean;
+    duration   interval;
+    calm_until timestamptz;
 begin
     perform postrider.inbox_require_read_committed();
     perform postrider.inbox_check_failure(reason, retry_for);
@@ -676,6 +989,12 @@ begin
         return 'handled';
     elsif message.key is null then
         return message.state;
+    end if;
+    -- The upper limit keeps one attempt that hung from delaying others for hours.
+    duration := least(greatest(clock_timestamp() - message.taken_at, interval '0'), interval '30 seconds');
+    if message.running is not null and message.credit is null then
+        message.priority := coalesce(nullif(message.priority, 0), postrider.inbox_priority(message));
+        perform postrider.inbox_postpone_turn(message, 20 * duration);
     end if;
     known := postrider.inbox_known(message);
     if known is not null then
@@ -692,13 +1011,23 @@ begin
     if (skipped and reason = 'early') or reason is null or reason = 'mismatch' then
         message.due_at := clock_timestamp();
     else
+        message.failed_seconds := message.failed_seconds + extract(epoch from duration);
         message := postrider.inbox_after_failure(message, reason, error, retry_for);
     end if;
     update postrider.inbox_deferred d
         set state = message.state, reason = message.reason, last_error = message.last_error,
             attempts = message.attempts, crashes = 0, running = null, failing_since = message.failing_since,
-            stopped_at = message.stopped_at, due_at = message.due_at
+            stopped_at = message.stopped_at, due_at = message.due_at, credit = message.credit,
+            failed_seconds = message.failed_seconds, priority = postrider.inbox_priority(message)
         where d.number = number;
+    -- All other handlers have waited for this attempt. They get time to catch up before the next message runs alone.
+    if message.running = 'alone' and reason is not null then
+        calm_until := clock_timestamp() + 5 * duration;
+        update postrider.inbox_deferred d set due_at = calm_until where d.number = any (array(
+            select o.number from postrider.inbox_deferred o
+            where array[o.consumer, o.queue] = array[message.consumer, message.queue] and o.priority = 0
+            and o.due_at between message.taken_at - interval '10 minutes' and calm_until for update skip locked));
+    end if;
     return message.state;
 end
 $$;
@@ -731,7 +1060,8 @@ begin
         return message.state;
     end if;
     update postrider.inbox_deferred d
-        set state = 'retrying', attempts = 0, crashes = 0, failing_since = null, stopped_at = null,
+        set state = 'retrying', attempts = 0, crashes = 0, failing_since = null, stopped_at = null, failed_seconds = 0,
+            priority = case when d.running is null then least(d.priority, 2) else d.priority end,
             due_at = case when d.running is null then clock_timestamp() else d.due_at end
         where d.number = number;
     return 'retrying';

@@ -6,7 +6,7 @@ use tokio_postgres::SimpleQueryMessage;
 
 use super::fixture::InboxDatabase;
 
-async fn database(test: &str) -> Result<(InboxDatabase, Sql)> {
+pub(super) async fn database(test: &str) -> Result<(InboxDatabase, Sql)> {
     let db = InboxDatabase::new(test, "").await?;
     let sql = db.connect().await?;
     sql.batch_execute("set search_path = postrider").await?;
@@ -14,7 +14,7 @@ async fn database(test: &str) -> Result<(InboxDatabase, Sql)> {
 }
 
 /// The first column of each row, separated by spaces.
-async fn text(sql: &Sql, statements: &str) -> Result<String> {
+pub(super) async fn text(sql: &Sql, statements: &str) -> Result<String> {
     let messages = sql.simple_query(statements).await.with_context(|| format!("run {statements}"))?;
     let cells = messages.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => row.get(0),
@@ -53,6 +53,33 @@ async fn only_the_consumer_of_its_queue_retries_a_message() -> Result<()> {
     let takes = "select verdict from inbox_take('c'); select verdict from inbox_take('other', 'payments');
         select verdict from inbox_take('c', 'payments')";
     assert_eq!(text(&sql, takes).await?, "idle idle retry");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_queue_adopts_the_messages_of_its_partitions() -> Result<()> {
+    let (_db, sql) = database("partitions").await?;
+    let store = |queue: &str| defer(queue, &format!("queue => '{queue}'"));
+    text(&sql, &["a.b", "a.b.3", "a.b.12", "a.b.eu", "a.b.2026", "a-b.1"].map(store).concat()).await?;
+    let adopt = "set local role postrider_consumer; select inbox_adopt_partitions('c', 'a.b');";
+    assert_eq!(text(&sql, &adopt.repeat(2)).await?, "2 0");
+    // A process that reads a single partition can still be running, or can come back.
+    text(&sql, &store("a.b.0")).await?;
+    assert_eq!(text(&sql, "select message_id from inbox_take('c', 'a.b.1')").await?, "a.b");
+    let queues = text(&sql, "select queue from inbox_deferred order by number").await?;
+    assert_eq!(queues, "a.b a.b a.b a.b.eu a.b.2026 a-b.1 a.b");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_process_is_warned_of_messages_that_it_does_not_retry() -> Result<()> {
+    let (_db, sql) = database("stranded").await?;
+    text(&sql, &format!("set role postrider_consumer; {}", defer("a", "'poison', queue => 'old'"))).await?;
+    assert_eq!(text(&sql, "select inbox_stranded('c', 'old'); select inbox_stranded('other')").await?, "");
+    for (queue, advice) in [("null", "Set retry_for"), ("'new'", "Renaming a queue")] {
+        let warning = text(&sql, &format!("select inbox_stranded('c', {queue})")).await?;
+        assert!(warning.contains(r#"the queue "old""#) && warning.contains(advice), "{warning}");
+    }
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! A seeded test of `sql/inbox_deferred.sql`, with concurrent deliveries, copies, retries, kills and an operator.
 //!
 //! The seed fixes the messages and each session's choices. The timing of the sessions varies between runs.
-//! `DEFERRED_SEEDS` sets the number of seeds for each isolation level.
+//! `DEFERRED_SEEDS` sets the number of seeds for each isolation level. `deferred_progress` checks the rules of progress.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 const ORPHANS: &str = "select aggregate from (
         select *, row_number() over (partition by key order by rank, number) as place
         from postrider.inbox_deferred where key is not null) ordered
-    where (place = 1) <> (state <> 'blocked') or (place = 1) <> (due_at is not null)";
+    where (place = 1) <> (state <> 'blocked') or (place = 1) <> (due_at is not null)
+        or credit is not null and state <> 'retrying'";
 
 #[derive(Clone, Debug)]
 struct Message {
@@ -199,8 +200,12 @@ impl Session<'_> {
             self.run.delivered.borrow_mut().push(message.clone());
             // The broker delivers the message again until it is acknowledged.
             let mut redelivered = false;
-            while self.survive(async |session| session.deliver(message, redelivered).await).await?.is_none() {
-                redelivered = true;
+            loop {
+                match self.survive(async |session| session.deliver(message, redelivered).await).await? {
+                    Some(true) => break,
+                    Some(false) => sleep(PAUSE).await,
+                    None => redelivered = true,
+                }
             }
             sleep(PAUSE * self.rng.u32(..8)).await;
         }
@@ -221,7 +226,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    async fn deliver(&mut self, message: &Message, redelivered: bool) -> Step<()> {
+    /// Returns whether the message can be acknowledged.
+    async fn deliver(&mut self, message: &Message, redelivered: bool) -> Step<bool> {
         let mut verdict = String::new();
         if redelivered {
             let start = "select verdict from postrider.inbox_start_in_order('c', $1, $2)";
@@ -231,13 +237,20 @@ impl Session<'_> {
             verdict = self.attempt(message, None).await?;
         }
         let reason = match &*verdict {
-            "process" | "duplicate" => return Ok(()),
+            "process" | "duplicate" => return Ok(true),
             "defer" => None,
             "exhausted" => Some("crashed"),
             other => Some(other),
         };
-        let defer = "select postrider.inbox_defer('c', $1, 'body', '{}', '1 hour', $2, 'error', aggregate => $3, seq => $4)";
-        self.call("defer", defer, &[&message.id, &reason, &message.aggregate, &message.seq]).await.map(drop)
+        let defer = "select postrider.inbox_defer('c', $1, 'body', '{}', '1 hour', $2, 'error', aggregate => $3, seq => $4)
+            from set_config('postrider.may_hold', $5, true)";
+        // The libraries of 0.4.0 cannot hold a delivery.
+        let may_hold = if self.rng.u32(..4) == 0 { "off" } else { "on" };
+        let result = self
+            .call("defer", defer, &[&message.id, &reason, &message.aggregate, &message.seq, &may_hold])
+            .await?;
+        assert!(result != "hold" || may_hold == "on");
+        Ok(result != "hold")
     }
 
     async fn retry_until_finished(mut self) -> Result<()> {

@@ -4,6 +4,7 @@ mod concurrent_claims;
 mod deduplication;
 mod deferred;
 mod deferred_model;
+mod deferred_progress;
 mod encodings;
 mod fixture;
 mod prune;
