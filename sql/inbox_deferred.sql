@@ -133,6 +133,12 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     create index if not exists inbox_deferred_aggregate on postrider.inbox_deferred (hashtextextended(aggregate, 0));
 end if;
 
+-- Finds a consumer's oldest message for the alerts. The collation keeps other statements from choosing this index.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred_age') then
+    step := 'index postrider.inbox_deferred_age';
+    create index if not exists inbox_deferred_age on postrider.inbox_deferred (consumer collate "C", deferred_at);
+end if;
+
 -- The sequence numbers of discarded messages. Each is skipped, and its row deleted, when the aggregate reaches it.
 create table if not exists postrider.inbox_discarded_seq (
     key uuid not null,
