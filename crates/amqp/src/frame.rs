@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use crate::properties::{Cursor, InvalidString, mark, short_strings};
+use crate::version::{self, VersionSlot};
 
 const METHOD: u8 = 1;
 const HEADER: u8 = 2;
@@ -28,12 +29,21 @@ pub(crate) struct FrameFilter {
     passing: usize,
     /// Per channel, an invalid exchange name or routing key, kept until the message's content header arrives.
     routes: HashMap<u16, Vec<InvalidString>>,
+    /// Receives the version that the broker announces in its first method.
+    version: Option<VersionSlot>,
 }
 
 impl FrameFilter {
     pub(crate) fn new(requested_max: Option<u32>) -> Self {
         let (partial, routes) = (Vec::new(), HashMap::new());
-        Self { requested_max, frame_max: FRAME_MIN, partial, passing: 0, routes }
+        Self {
+            requested_max,
+            frame_max: FRAME_MIN,
+            partial,
+            passing: 0,
+            routes,
+            version: version::observer(),
+        }
     }
 
     /// Consumes `bytes` and appends the output that is ready to `out`.
@@ -69,6 +79,11 @@ impl FrameFilter {
         let channel = u16::from_be_bytes([self.partial[1], self.partial[2]]);
         let payload = HEAD..self.partial.len() - END;
         if self.partial[0] == METHOD {
+            if let Some(slot) = self.version.take()
+                && let Some(version) = version::parse(&self.partial[payload.clone()])
+            {
+                slot.get_or_init(|| version);
+            }
             match parse_method(&self.partial[payload.clone()]) {
                 Some(Method::Tune { frame_max }) => {
                     let offered = if frame_max == 0 { u32::MAX } else { frame_max };

@@ -10,6 +10,7 @@ mod frame;
 mod properties;
 mod runtime;
 mod stream;
+mod version;
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -26,6 +27,8 @@ pub use copy::copy_properties;
 pub use properties::NOT_UTF8;
 use runtime::FilterReactor;
 use stream::Utf8Stream;
+#[doc(hidden)]
+pub use version::with_server_version;
 
 /// Connects to `url` like [`Connection::connect_with_config`], with the UTF-8 filter and TCP keepalives.
 ///
