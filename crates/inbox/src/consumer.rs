@@ -13,6 +13,7 @@
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
+mod acks;
 mod attempt;
 mod batch;
 mod claim;
@@ -31,6 +32,7 @@ mod job;
 mod liveness;
 mod outcome;
 mod parking;
+mod partitions;
 mod policy;
 mod reporter;
 mod result;
@@ -41,8 +43,10 @@ mod session;
 mod status;
 mod step;
 mod store;
+mod subscription;
 mod transaction;
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -65,6 +69,7 @@ use crate::inbox::Inbox;
 use deferred::Dispatcher;
 use fallbacks::Fallbacks;
 use liveness::Liveness;
+use partitions::Partitions;
 use policy::Policy;
 use reporter::Reporter;
 use scheduler::Batches;
@@ -72,6 +77,9 @@ use session::{End, Session};
 
 /// The timeout for a single request to the broker or the database.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long to wait for the broker when closing a connection that may be broken.
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -82,7 +90,7 @@ const SHORTEST_HOLD: Duration = Duration::from_secs(1);
 /// Consumer settings. A `prefetch` or `workers` of 0 is treated as 1, and `Duration::MAX` disables a limit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// The queue to consume, which must exist.
+    /// The queue to consume, which must exist. With [`Consumer::partitions`], it is the name that they share.
     pub queue: String,
     /// The exchange to which parked messages are published. Default: the default exchange (an empty name).
     pub parking_exchange: String,
@@ -156,9 +164,12 @@ impl Settings {
 struct Shared<C, H> {
     settings: Settings,
     batches: Batches,
+    partitions: Option<Partitions>,
     policy: Policy,
     reporter: Reporter,
     fallbacks: Fallbacks,
+    /// Whether the database has been asked for deferred messages that this loop will not retry.
+    checked_stranded: AtomicBool,
     inbox: Inbox,
     connect: C,
     handler: H,
@@ -260,9 +271,11 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         Self(Arc::new(Shared {
             settings,
             batches: Batches { size: 1, wait: Duration::ZERO },
+            partitions: None,
             policy: Policy::Parking,
             reporter: Reporter::new(Arc::clone(&metrics)),
             fallbacks: Fallbacks::default(),
+            checked_stranded: AtomicBool::new(false),
             inbox,
             connect,
             handler,
@@ -301,6 +314,23 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         self
     }
 
+    /// Consumes the queues `<queue>.0` to `<queue>.<count - 1>`, which `postrider queue declare --partitions` creates.
+    /// This requires [`retry_for`](Self::retry_for).
+    ///
+    /// Every replica subscribes to all partitions, and RabbitMQ 4 spreads them over the replicas. They share the
+    /// workers and [`Settings::prefetch`], of which each gets at least 4. If another number of partitions was declared,
+    /// the consumer reads nothing and is not ready.
+    ///
+    /// # Panics
+    ///
+    /// If `count` is 0.
+    #[must_use]
+    pub fn partitions(mut self, count: u16) -> Self {
+        assert!(count > 0, "partitions must be 1 or more: leave the option out for a plain queue");
+        self.unshared().partitions = Some(Partitions::new(count));
+        self
+    }
+
     /// Calls `listener` when a message has been handled, skipped, parked or deferred, and after each failure that will
     /// be retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
     /// Several workers can call it at once, and it must not block.
@@ -333,7 +363,15 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     ///
     /// Dropping the future loses nothing, but lapin then cancels the consumer, and a quorum queue may requeue
     /// its unacknowledged messages at the tail.
+    ///
+    /// # Panics
+    ///
+    /// At once, if [`partitions`](Self::partitions) is set without [`retry_for`](Self::retry_for).
     pub async fn run(self, stop: impl Future<Output = ()>) {
+        assert!(
+            self.0.partitions.is_none() || self.0.policy.defers(),
+            "partitions requires retry_for, which keeps an aggregate in order when its partition moves"
+        );
         let _stop_on_drop = StopOnDrop(&self.0);
         let mut retries = JoinSet::new();
         if self.0.policy.defers() {
@@ -373,6 +411,8 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
                     }
                     End::Lost(outage) => {
                         blocked = session.take_blocked();
+                        self.0.health.set_deliveries(Some(&outage));
+                        session.close(CLOSE_LIMIT).await;
                         if session.acknowledged_anything() {
                             outages = 0;
                             last_logged.clear();

@@ -119,6 +119,7 @@ fn result(kind: &Value, case: &Value) -> StepResult {
         "blocked" => StepResult::Blocked,
         "stopped" => StepResult::Stopped,
         "full" => StepResult::Full,
+        "hold" => StepResult::Hold,
         "locked" => StepResult::Locked(error),
         "parked" => StepResult::Parked,
         "unparkable" => StepResult::Unparkable(error),

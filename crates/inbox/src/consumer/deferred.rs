@@ -6,6 +6,7 @@
 mod dispatcher;
 mod properties;
 mod retry;
+mod startup;
 mod store;
 
 pub(super) use dispatcher::Dispatcher;

@@ -25,6 +25,10 @@ const AFTER_CONFLICT: Retry =
 const WITHIN_RETRY: Retry =
     Retry { first: Duration::from_millis(100), max: Duration::from_secs(5), jitter: 0.2 };
 
+/// The pauses of a delivery whose aggregate is catching up. The database limits how long it is held.
+const WHILE_HELD: Retry =
+    Retry { first: Duration::from_millis(100), max: Duration::from_secs(1), jitter: 0.2 };
+
 const ONE_SECOND: Pause = Pause::exactly(Duration::from_secs(1));
 
 const EARLY: &str = "earlier messages of its aggregate are missing";
@@ -42,6 +46,7 @@ pub(super) struct History {
     /// An attempt has lost its connection, and no outage has explained that.
     pub(super) lost: bool,
     pub(super) conflicts: u32,
+    pub(super) holds: u32,
     pub(super) outages: u32,
 }
 
@@ -64,7 +69,11 @@ impl Policy {
     ) -> Step {
         if matches!(
             result,
-            StepResult::Counted(_) | StepResult::Early | StepResult::Conflict(_) | StepResult::Full
+            StepResult::Counted(_)
+                | StepResult::Early
+                | StepResult::Conflict(_)
+                | StepResult::Full
+                | StepResult::Hold
         ) {
             // The database works, so the next outage starts with a short pause.
             history.outages = 0;
@@ -155,7 +164,7 @@ fn parking(settings: &Settings, last: &Action, history: &mut History, result: &S
     }
 }
 
-fn deferring(last: &Action, history: &History, result: &StepResult) -> Step {
+fn deferring(last: &Action, history: &mut History, result: &StepResult) -> Step {
     match (result, last.failure().map(|failure| failure.cause)) {
         (StepResult::Behind, _) => Step::new(Action::Store(None)),
         (StepResult::Early, _) => Step::store(Cause::Early, EARLY),
@@ -165,6 +174,10 @@ fn deferring(last: &Action, history: &History, result: &StepResult) -> Step {
         (StepResult::Crashed(error, _), _) => Step::store(Cause::Crashed, error),
         (StepResult::Interrupted, _) => Step::new(Action::Store(last.failure().cloned())),
         (StepResult::Full, _) => last.after(ONE_SECOND).not_ready(NotReady::Full, FULL),
+        (StepResult::Hold, _) => {
+            history.holds = history.holds.saturating_add(1);
+            Action::Wait.after(WHILE_HELD.pause(history.holds))
+        }
         // The retry has had its outcome, or was interrupted.
         (StepResult::Handled | StepResult::Retrying | StepResult::Blocked, None) if history.is_retry => {
             Step::new(Action::Acknowledge)

@@ -60,6 +60,8 @@ pub(super) enum StepResult {
     Stopped,
     /// The deferred messages are at their limit.
     Full,
+    /// Nothing was stored, because the aggregate is catching up and will soon have no deferred messages.
+    Hold,
     /// Another transaction has locked the aggregate.
     Locked(String),
 

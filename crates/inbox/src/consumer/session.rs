@@ -7,18 +7,17 @@
 //! too many. A session therefore subscribes only when the database works and whatever blocked the previous
 //! session is fixed. An outage of any length then costs at most one delivery.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use futures_util::future::try_join_all;
 use futures_util::stream::BoxStream;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection, ErrorKind};
+use lapin::Connection;
+use lapin::types::ShortString;
+use postrider_amqp::with_server_version;
 use tokio::select;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -28,17 +27,15 @@ use super::connect::{BoxError, Connect, Database, describe};
 use super::event::Event;
 use super::handle::Handle;
 use super::job::Job;
+use super::outcome::Outcome;
 use super::parking::ParkingPublisher;
 use super::retry::Outage;
 use super::runner::Runner;
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::status::{NotReady, Problem};
 use super::step::Action;
-use super::{REQUEST_TIMEOUT, Settings, Shared};
-
-const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
-
-const PRECONDITION_FAILED: u16 = 406;
+use super::subscription::Subscription;
+use super::{REQUEST_TIMEOUT, Shared};
 
 /// Why a session ended.
 pub(super) enum End {
@@ -68,8 +65,7 @@ pub(super) struct Session<C, H> {
     shared: Arc<Shared<C, H>>,
     connection: Arc<Connection>,
     events: BoxStream<'static, lapin::Event>,
-    channel: Channel,
-    deliveries: lapin::Consumer,
+    subscription: Subscription,
     parking: Arc<ParkingPublisher>,
     scheduler: Scheduler,
     idle: Vec<Database>,
@@ -80,9 +76,6 @@ pub(super) struct Session<C, H> {
     /// The end of the pause that kept `start_workers` from starting more.
     paused_until: Option<Instant>,
     draining: Arc<AtomicBool>,
-    /// The delivery tags of all messages that this session holds.
-    unacknowledged: BTreeSet<u64>,
-    acknowledged_anything: bool,
     /// The messages whose last try failed because of an outage or the limit of deferred messages, by delivery tag.
     blocked: BTreeMap<u64, Delivery>,
     /// The messages that wait for room among the deferred ones. Their aggregates stay busy in the scheduler.
@@ -92,14 +85,24 @@ pub(super) struct Session<C, H> {
 }
 
 impl<C: Connect, H: Handle> Session<C, H> {
-    /// Connects and subscribes. If an outage blocked a message in the previous session, that message is processed
+    /// Connects to both servers. If an outage blocked a message in the previous session, that message is processed
     /// from memory first, and stays in `blocked` for as long as the outage lasts.
     pub(super) async fn open(
         shared: Arc<Shared<C, H>>,
         blocked: &mut Option<Delivery>,
     ) -> Result<Self, Problem> {
-        let mut database = Some(open_step(NotReady::Database, shared.checked_database()).await?);
-        let connection = Arc::new(open_step(NotReady::Broker, shared.connect.broker()).await?);
+        let mut database = open_step(NotReady::Database, shared.checked_database()).await?;
+        if shared.partitions.is_some() {
+            open_step(NotReady::Database, shared.adopt_partitions(&mut database)).await?;
+        }
+        let answered = timeout(REQUEST_TIMEOUT, shared.warn_of_stranded(&mut database)).await.is_ok();
+        let mut database = answered.then_some(database);
+        let (connection, version) =
+            with_server_version(open_step(NotReady::Broker, shared.connect.broker())).await;
+        let connection = Arc::new(connection?);
+        if let Some(partitions) = &shared.partitions {
+            partitions.warn_if_unbalanced(&shared.settings.queue, version.as_deref());
+        }
         let parking = Arc::new(ParkingPublisher::default());
         let mut already_done = None;
         if let Some(delivery) = blocked {
@@ -127,14 +130,13 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 blocked.take().map(|delivery| delivery.job).filter(Job::is_done).map(|job| job.event);
         }
         let events = connection.events_listener().boxed();
-        let (channel, deliveries) =
-            open_step(NotReady::Broker, subscribe(&connection, &shared.settings)).await?;
+        let subscription = Subscription::prepare(&connection, &shared.settings, shared.partitions.as_ref());
+        let subscription = open_step(NotReady::Broker, subscription).await?;
         Ok(Self {
             shared,
             connection,
             events,
-            channel,
-            deliveries,
+            subscription,
             parking,
             scheduler: Scheduler::default(),
             idle: database.into_iter().collect(),
@@ -143,8 +145,6 @@ impl<C: Connect, H: Handle> Session<C, H> {
             outage: Outage::default(),
             paused_until: None,
             draining: Arc::default(),
-            unacknowledged: BTreeSet::new(),
-            acknowledged_anything: false,
             blocked: BTreeMap::new(),
             waiting_for_room: VecDeque::new(),
             already_done,
@@ -158,10 +158,19 @@ impl<C: Connect, H: Handle> Session<C, H> {
 
     /// Whether anything was acknowledged.
     pub(super) fn acknowledged_anything(&self) -> bool {
-        self.acknowledged_anything
+        self.subscription.acknowledged_anything
     }
 
+    /// Subscribes and handles deliveries. Call [`Self::close`] afterwards.
     pub(super) async fn run(&mut self, mut stop: Pin<&mut impl Future<Output = ()>>) -> End {
+        let subscribed = select! {
+            biased;
+            () = stop.as_mut() => return End::Stopped,
+            subscribed = open_step(NotReady::Broker, self.subscription.start(&self.connection)) => subscribed,
+        };
+        if let Err(problem) = subscribed {
+            return End::Lost(problem);
+        }
         self.shared.health.set_deliveries(None);
         let mut draining: Option<Draining> = None;
         loop {
@@ -198,33 +207,47 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let free = self.tasks.len() < settings.workers;
         let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
         let deadline = self.paused_until.or(deadline.into_iter().chain(self.batch_due).min());
+        let acks_due = self.subscription.acks.due();
         select! {
             biased;
             () = stop => *draining = Some(self.stopped()),
             // Finish work before accepting deliveries, to free workers.
-            Some(done) = self.tasks.join_next() => {
-                let tags = self.settle(done?);
-                // The next handler runs while lapin's thread writes the acknowledgement.
-                self.start_workers();
-                self.acknowledge(&tags).await?;
-            }
+            Some(done) = self.tasks.join_next() => self.on_task_end(done?).await?,
+            () = sleep_until(acks_due.unwrap_or(far)), if acks_due.is_some() => self.subscription.flush().await?,
             event = self.events.next() => check_event(event)?,
             () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
                 let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
                 *draining = Some(Draining { end: End::Renewed, until });
             }
-            delivery = self.deliveries.next() => {
-                let delivery = delivery.ok_or("the broker has cancelled the consumer")??;
+            delivery = self.subscription.next() => {
+                let delivery = delivery?;
                 let tag = delivery.delivery_tag;
                 let event = Arc::new(Event::of(delivery));
-                self.unacknowledged.insert(tag);
                 if self.already_done.take_if(|done| event.is_redelivery_of(done)).is_some() {
-                    return self.acknowledge(&[tag]).await;
+                    self.subscription.acks.settle(tag, Instant::now());
+                    return self.subscription.flush().await;
                 }
                 self.scheduler.push(Delivery::new(tag, event, Instant::now()));
             }
             // A retry, a gap or a batch is due, or a pause has ended.
             () = sleep_until(deadline.unwrap_or(far)), if free => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the worker its next task, and sends the acknowledgements unless they can wait for that.
+    async fn on_task_end(&mut self, done: TaskResult) -> Result<(), BoxError> {
+        // Batches need the whole prefetch. A redelivery must also be harmless, which it is not for a parked message.
+        let may_wait = self.shared.batches.size == 1
+            && matches!(&done, TaskResult::Processed { delivery, .. }
+                if matches!(delivery.job.step.outcome, Some(Outcome::Process | Outcome::Duplicate)));
+        self.settle(done);
+        let running = self.tasks.len();
+        // The next handler runs while lapin's thread writes the acknowledgements.
+        self.start_workers();
+        let is_idle = self.tasks.len() == running;
+        if !may_wait || is_idle || self.subscription.acks.due().is_some_and(|due| due <= Instant::now()) {
+            self.subscription.flush().await?;
         }
         Ok(())
     }
@@ -239,16 +262,14 @@ impl<C: Connect, H: Handle> Session<C, H> {
         stop: Pin<&mut impl Future<Output = ()>>,
         draining: &mut Draining,
     ) -> Result<(), BoxError> {
+        self.subscription.flush().await?;
         select! {
             biased;
             () = stop, if !matches!(draining.end, End::Stopped) => *draining = self.stopped(),
             Some(done) = self.tasks.join_next() => match done {
                 // The task was aborted at the deadline below.
                 Err(ended) if ended.is_cancelled() => {}
-                done => {
-                    let tags = self.settle(done?);
-                    self.acknowledge(&tags).await?;
-                }
+                done => self.settle(done?),
             },
             event = self.events.next() => check_event(event)?,
             () = sleep_until(draining.until) => self.tasks.abort_all(),
@@ -256,11 +277,16 @@ impl<C: Connect, H: Handle> Session<C, H> {
         Ok(())
     }
 
-    /// Closes the connection. This needs a timeout, because a resource alarm blocks a connection that has
-    /// published.
+    /// Aborts the workers, acknowledges what is settled and closes the connection. This needs a timeout, because a
+    /// resource alarm blocks a connection that has published.
     pub(super) async fn close(&mut self, limit: Duration) {
-        // The result does not matter, because the connection is dropped next.
-        let _ = timeout(limit, self.connection.close(200, ShortString::default())).await;
+        self.tasks.abort_all();
+        // The results do not matter, because the connection is dropped next and the broker redelivers.
+        let _ = timeout(limit, async {
+            let _ = self.subscription.flush().await;
+            self.connection.close(200, ShortString::default()).await
+        })
+        .await;
     }
 
     /// Starts a worker for each due message or batch, up to the concurrency limit.
@@ -331,30 +357,12 @@ impl<C: Connect, H: Handle> Session<C, H> {
             return Batch::None;
         }
         // Waiting is pointless if the broker may deliver nothing more.
-        let is_full = self.unacknowledged.len() >= usize::from(self.shared.settings.prefetch);
+        let is_full = self.subscription.acks.is_prefetch_reached();
         self.scheduler.next_batch(now, Batches { size, wait: if is_full { Duration::ZERO } else { wait } })
     }
 
-    /// Acknowledges messages, whose tags must be in ascending order. One frame covers the oldest ones.
-    async fn acknowledge(&mut self, tags: &[u64]) -> Result<(), BoxError> {
-        if tags.is_empty() {
-            return Ok(());
-        }
-        let oldest =
-            std::iter::zip(tags, &self.unacknowledged).take_while(|(ours, held)| ours == held).count();
-        let frames = tags.iter().enumerate().skip(oldest.saturating_sub(1)).map(|(index, tag)| {
-            self.channel.basic_ack(*tag, BasicAckOptions { multiple: index > 0 && index < oldest })
-        });
-        timeout(REQUEST_TIMEOUT, try_join_all(frames)).await??;
-        for tag in tags {
-            self.unacknowledged.remove(tag);
-        }
-        self.acknowledged_anything = true;
-        Ok(())
-    }
-
-    /// Applies a worker's result. Returns the delivery tags to acknowledge, in ascending order.
-    fn settle(&mut self, done: TaskResult) -> Vec<u64> {
+    /// Applies a worker's result.
+    fn settle(&mut self, done: TaskResult) {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
@@ -362,9 +370,10 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 self.idle.extend(database);
                 self.note_database(matches!(end, BatchEnd::Committed(_)), now);
                 let committed = if let BatchEnd::Committed(count) = end { count } else { 0 };
-                let tags = batch[..committed].iter().map(|delivery| delivery.tag).collect();
+                for delivery in &batch[..committed] {
+                    self.subscription.acks.settle(delivery.tag, now);
+                }
                 self.scheduler.finish_batch(batch, committed, now);
-                return tags;
             }
             TaskResult::Processed { key, delivery, database } => {
                 self.idle.extend(database);
@@ -377,7 +386,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 match (&delivery.job.step.action, problem) {
                     (Action::Acknowledge, _) => {
                         self.scheduler.settled(&key, now);
-                        return vec![delivery.tag];
+                        self.subscription.acks.settle(delivery.tag, now);
                     }
                     (Action::WaitForPredecessor, None) => self.scheduler.hold(&key, *delivery, now),
                     (_, Some(NotReady::Full)) => self.waiting_for_room.push_back((key, *delivery)),
@@ -385,7 +394,6 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 }
             }
         }
-        Vec::new()
     }
 
     /// Updates the blocked messages and the status after a try.
@@ -414,40 +422,6 @@ impl<C, H> Drop for Session<C, H> {
         // Dropping the session aborts its workers.
         self.shared.metrics.set_in_progress(0);
     }
-}
-
-/// Opens a channel and subscribes to the queue.
-async fn subscribe(
-    connection: &Connection,
-    settings: &Settings,
-) -> Result<(Channel, lapin::Consumer), BoxError> {
-    let queue = ShortString::try_new(settings.queue.as_str())?;
-    if settings.prefetch > 1 {
-        // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-        // which then overtakes the others.
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-consumer-timeout".into(), AMQPValue::LongLongInt(ONE_YEAR_MS));
-        match consume(connection, queue.clone(), settings.prefetch, arguments).await {
-            // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
-            Err(error) if matches!(error.kind(), ErrorKind::ProtocolError(it) if it.get_id() == PRECONDITION_FAILED) =>
-                {}
-            subscribed => return Ok(subscribed?),
-        }
-    }
-    Ok(consume(connection, queue, settings.prefetch, FieldTable::default()).await?)
-}
-
-async fn consume(
-    connection: &Connection,
-    queue: ShortString,
-    prefetch: u16,
-    arguments: FieldTable,
-) -> lapin::Result<(Channel, lapin::Consumer)> {
-    let channel = connection.create_channel().await?;
-    channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
-    let (tag, options) = (ShortString::default(), BasicConsumeOptions::default());
-    let deliveries = channel.basic_consume(queue, tag, options, arguments).await?;
-    Ok((channel, deliveries))
 }
 
 /// Runs one step of opening a session with a timeout, and formats its error for the log.

@@ -95,6 +95,9 @@ impl RustDriver {
         if let Some(duration) = driver.retry_for.filter(|duration| !duration.is_zero()) {
             consumer = consumer.retry_for(duration);
         }
+        if driver.partitions > 0 {
+            consumer = consumer.partitions(driver.partitions);
+        }
         let port = driver.variable.filter(|(name, _)| *name == "METRICS_PORT").map(|(_, port)| port);
         let (health, statuses, exporter) = (consumer.health(), output.clone(), recorder.handle());
         task.spawn(async move {

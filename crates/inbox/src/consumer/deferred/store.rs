@@ -15,8 +15,9 @@ use crate::consumer::step::{Cause, Failure};
 use crate::error::Error;
 use crate::inbox::{Parameters, storable_texts};
 
+/// The setting tells the function that this library understands the result `hold`.
 const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(secs => $5), $6, $7, $8,
-    aggregate => $9, seq => $10)";
+    aggregate => $9, seq => $10) from set_config('postrider.may_hold', 'on', true)";
 
 const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)";
 
@@ -37,6 +38,7 @@ impl<C: Connect, H> Shared<C, H> {
             "blocked" => StepResult::Blocked,
             "stopped" => StepResult::Stopped,
             "full" => StepResult::Full,
+            "hold" => StepResult::Hold,
             "handled" => StepResult::Handled,
             "duplicate" => StepResult::Settled(Outcome::Duplicate),
             "stale" => StepResult::Settled(Outcome::Stale),
