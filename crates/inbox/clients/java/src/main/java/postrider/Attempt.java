@@ -1,8 +1,9 @@
 package postrider;
 
+import static postrider.Workers.throwIfInterrupted;
+
 import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
-import java.nio.channels.ClosedByInterruptException;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.HexFormat;
@@ -35,8 +36,8 @@ final class Attempt {
 
     record JobResult(Job job, Result result) {}
 
-    /** Whether the loop has several workers. */
-    boolean hasWorkers;
+    /** Whether the loop has several workers, or the processor has had concurrent callers. */
+    volatile boolean hasWorkers;
     BooleanSupplier isStopping = () -> false;
 
     private final Inbox inbox;
@@ -110,6 +111,8 @@ final class Attempt {
                 }
                 progress.handleAll(it, calls.transactions, job -> claim(job, store), jobs, observed, isStopping);
             });
+        } catch (Calls.Silence outage) {
+            throw outage;
         } catch (Exception error) {
             if (progress.failure == null) {
                 if (jobs.size() > 1 && jobs.get(1).tried) {
@@ -121,7 +124,7 @@ final class Attempt {
                     throw error;
                 }
                 progress.failure = error; // The commit failed.
-                progress.state = Query.sqlState(error).matches("08...|57P..") ? State.LOST : State.OPEN;
+                progress.state = Query.isDisconnection(error) ? State.LOST : State.OPEN;
             }
         }
         if (progress.failure != null) {
@@ -154,10 +157,11 @@ final class Attempt {
     private boolean transact(Claim claim, Progress progress, boolean takeTurn, Transactions.Work work)
             throws Exception {
         boolean wasReadCommitted = calls.fallbacks.readCommitted();
-        var setup = calls.setup(wasReadCommitted) + (takeTurn ? batchLock() : "") + Progress.GUARD;
+        var setup = calls.setup(wasReadCommitted, 0) + (takeTurn ? batchLock() : "") + Progress.GUARD;
         try {
-            calls.transactions.run(connection -> {
-                var verdict = claim.query().after(setup).fetch(connection)[0];
+            calls.transact((connection, watch) -> {
+                var verdict = claim.query().after(setup, watch.number).fetch(connection)[0];
+                watch.hasClaimed = true;
                 reporter.databaseWorks();
                 // An implementation of Transactions may repeat the transaction by itself.
                 progress.verdicts.clear();
@@ -223,14 +227,5 @@ final class Attempt {
             return new Result(isFinal ? Kind.POISON : Kind.FAILED, text, error);
         }
         return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.FAILED, text, error);
-    }
-
-    /** Recognises an interrupt, also if a handler or a driver has wrapped it. */
-    static void throwIfInterrupted(Throwable error) throws InterruptedException {
-        if (Thread.interrupted() || Query.causes(error).anyMatch(cause -> cause instanceof InterruptedException
-                || cause instanceof ClosedByInterruptException)) {
-            throw error instanceof InterruptedException own ? own
-                    : (InterruptedException) new InterruptedException().initCause(error);
-        }
     }
 }

@@ -2,7 +2,9 @@ package postrider;
 
 import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
+import com.rabbitmq.client.SocketConfigurator;
 import java.io.IOException;
+import java.net.Socket;
 import java.net.URISyntaxException;
 import java.security.GeneralSecurityException;
 import java.util.Date;
@@ -18,6 +20,7 @@ import javax.net.ssl.SSLContext;
 /** Connects to RabbitMQ and parks messages. */
 final class Broker {
     static final int CLOSE_TIMEOUT_MILLIS = 5000;
+    private static final int CALL_TIMEOUT_MILLIS = 35_000;
 
     private final List<ConnectionFactory> factories;
     /** The index of the factory to try first. */
@@ -25,8 +28,10 @@ final class Broker {
 
     Broker(List<ConnectionFactory> factories) {
         this.factories = factories.stream().map(ConnectionFactory::clone).toList();
-        // The consumer decides when to subscribe again.
-        this.factories.forEach(factory -> factory.setAutomaticRecoveryEnabled(false));
+        for (var factory : this.factories) {
+            factory.setAutomaticRecoveryEnabled(false); // The consumer decides when to subscribe again.
+            factory.setChannelRpcTimeout(CALL_TIMEOUT_MILLIS);
+        }
     }
 
     /** Takes one URL, or several separated by commas. */
@@ -59,11 +64,17 @@ final class Broker {
 
     /** Tries each broker, beginning with the one that worked last. */
     Connection connect() throws IOException, TimeoutException {
+        return connect(socket -> {});
+    }
+
+    private Connection connect(SocketConfigurator onSocket) throws IOException, TimeoutException {
         int first = next;
         for (int tried = 1; ; tried++) {
             int index = (first + tried - 1) % factories.size();
             try {
-                var connection = factories.get(index).newConnection("postrider-inbox");
+                var factory = factories.get(index).clone();
+                factory.setSocketConfigurator(factory.getSocketConfigurator().andThen(onSocket));
+                var connection = factory.newConnection("postrider-inbox");
                 next = index;
                 return connection;
             } catch (IOException | TimeoutException error) {
@@ -95,20 +106,29 @@ final class Broker {
         // The copy must not be routed elsewhere, expire, or be refused for naming another user.
         headers.remove("CC");
         var copy = properties.builder().headers(headers).expiration(null).userId(null).deliveryMode(2).build();
-        var connection = connect();
+        // During a resource alarm the broker stops reading, and only closing the socket ends a blocked write.
+        var connection = connect(socket -> Background.after(2L * CALL_TIMEOUT_MILLIS, () -> destroy(socket)));
         try {
             var channel = connection.createChannel();
             var returned = new AtomicBoolean();
             channel.addReturnListener(message -> returned.set(true));
             channel.confirmSelect();
             channel.basicPublish("", queue + ".parked", true, copy, delivery.getBody());
-            channel.waitForConfirmsOrDie(60_000);
+            channel.waitForConfirmsOrDie(CALL_TIMEOUT_MILLIS);
             // An unroutable message is returned before it is confirmed.
             if (returned.get()) {
                 throw new IOException("queue " + queue + ".parked is missing: run `postrider queue declare`");
             }
         } finally {
             connection.abort(CLOSE_TIMEOUT_MILLIS);
+        }
+    }
+
+    private static void destroy(Socket socket) {
+        try (socket) {
+            socket.setSoLinger(true, 0);
+        } catch (IOException closed) {
+            // The connection has ended in time.
         }
     }
 }

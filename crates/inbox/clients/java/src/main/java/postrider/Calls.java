@@ -1,69 +1,110 @@
 package postrider;
 
-import java.lang.System.Logger;
-import java.lang.System.Logger.Level;
-import java.util.concurrent.Future;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
-import java.util.concurrent.ThreadLocalRandom;
-import java.util.concurrent.TimeUnit;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicReference;
 
-/** Sets up the transactions of a processor, and sends its heartbeats. It is thread-safe. */
+/** Runs the transactions of a processor, each under the watchdog's deadlines. It is thread-safe. */
 final class Calls {
-    private static final Logger LOG = System.getLogger("postrider");
+    /** What a standby answers to the library's statements. */
+    private static final String STANDBY = "25006|0A000|55000";
+    private static final int VALIDATION_SECONDS = 3;
 
-    /** postrider.inbox_heartbeat allows 20 seconds. */
-    private static final int HEARTBEAT_SECONDS = 3;
+    /** The database has stopped answering. This is an outage, even if a handler was running. */
+    static final class Silence extends SQLException {
+        private static final long serialVersionUID = 1;
+
+        Silence(String text) {
+            super(text, "08006");
+        }
+    }
+
+    /** The statements of a transaction, of which the first must include {@link #setup}. */
+    interface Work {
+        void run(Connection database, Watch watch) throws Exception;
+    }
 
     final Transactions transactions;
     final Fallbacks fallbacks = new Fallbacks();
+    final Watchdog watchdog;
 
     private final Options options;
-    private final int process = ThreadLocalRandom.current().nextInt(Integer.MAX_VALUE);
-    private final ScheduledThreadPoolExecutor heartbeats = new ScheduledThreadPoolExecutor(1, task -> {
-        var thread = new Thread(task, "postrider-heartbeat");
-        thread.setDaemon(true);
-        return thread;
-    });
 
     Calls(Transactions transactions, Options options) {
         this.transactions = transactions;
         this.options = options;
-        heartbeats.setRemoveOnCancelPolicy(true);
-        heartbeats.setKeepAliveTime(10, TimeUnit.SECONDS);
-        heartbeats.allowCoreThreadTimeOut(true);
+        this.watchdog = new Watchdog(this, options);
     }
 
     /** Runs a query in a READ COMMITTED transaction of its own. */
     String[] call(Query query) throws Exception {
         var row = new AtomicReference<String[]>();
-        transactions.run(database -> row.set(query.after(setup(true)).fetch(database)));
+        // If the connection dies before the commit, the server must release the locks by itself.
+        transact((database, watch) -> row.set(query.after(setup(true, 20_000), watch.number).fetch(database)));
         return row.get();
     }
 
-    /** Overrides the role's defaults, locally so that a pooler can be used, and names the process. */
-    String setup(boolean inReadCommitted) {
+    /** Like {@link #call}, for a query that recurs without any message and so should not be traced. */
+    String[] poll(Query query) throws Exception {
+        return Tracing.unsampled(() -> call(query));
+    }
+
+    /**
+     * Overrides the role's defaults, locally so that a pooler can be used. The one parameter is the number of the
+     * transaction's watch.
+     */
+    String setup(boolean inReadCommitted, int idleTimeoutMillis) {
         return "set transaction " + (inReadCommitted ? "isolation level read committed " : "") + "read write;"
                 + " set local statement_timeout = " + options.statementTimeoutMillis + "; set local lock_timeout = 0;"
-                + " set local idle_in_transaction_session_timeout = 0;"
-                + " select pg_advisory_xact_lock_shared(1886352244, " + process + ");";
+                + " set local idle_in_transaction_session_timeout = " + idleTimeoutMillis + ";"
+                + " select pg_advisory_xact_lock_shared(1886352244, ?);";
     }
 
-    /** Sends heartbeats, beginning after a second, until the result is cancelled. */
-    Future<?> startHeartbeats() {
-        return heartbeats.scheduleWithFixedDelay(this::heartbeat, 1, HEARTBEAT_SECONDS, TimeUnit.SECONDS);
-    }
-
-    /** Shows that this process is alive, and ends the sessions of a frozen one that blocks it. */
-    void heartbeat() {
+    /** Runs the work in a new transaction, and commits unless it throws. */
+    void transact(Work work) throws Exception {
+        var watch = watchdog.begin();
         try {
-            var sql = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat(?) as pid";
-            var ended = fallbacks.optional("inbox_heartbeat", () -> call(new Query(sql, process)));
-            if (ended != null && !ended[0].equals("0")) {
-                LOG.log(Level.WARNING, "terminated " + ended[0] + " database sessions of a frozen consumer");
+            transactions.run(database -> runWatched(work, database, watch));
+        } catch (Throwable error) {
+            throw watch.expiry != null ? new Silence(watch.expiry) : Callbacks.asException(error);
+        } finally {
+            watchdog.end(watch);
+        }
+    }
+
+    /** After a failover, each idle connection would otherwise cost a try. */
+    void discardIdleConnections() {
+        if (transactions instanceof Pool pool) {
+            pool.discardIdle();
+        } else if (transactions instanceof SpringTransactions spring) {
+            Hikari.evictConnections(spring.dataSource);
+        }
+    }
+
+    void close() {
+        watchdog.heartbeats.close();
+        if (transactions instanceof Pool pool) {
+            pool.close();
+        }
+    }
+
+    private void runWatched(Work work, Connection database, Watch watch) throws Exception {
+        watch.connected = System.nanoTime();
+        watch.hasClaimed = false; // An implementation of Transactions may repeat the transaction by itself.
+        watch.connection = database;
+        if (watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
+            watchdog.distrustConnections();
+            watch.abort();
+            throw new Silence("a connection from the pool does not answer");
+        }
+        try {
+            work.run(database, watch);
+        } catch (SQLException error) {
+            if (!watch.hasClaimed && Query.sqlState(error).matches(STANDBY)) {
+                watch.abort();
+                discardIdleConnections();
             }
-        } catch (Exception error) {
-            LOG.log(Level.WARNING, "cannot check for frozen consumers: " + error);
+            throw error;
         }
     }
 }

@@ -1,15 +1,11 @@
 package postrider;
 
-import com.rabbitmq.client.AMQP;
-import com.rabbitmq.client.Channel;
-import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ConnectionFactory;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.List;
-import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
@@ -28,7 +24,8 @@ import java.util.function.BiConsumer;
 public final class Consumer {
     /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
     private static final int DEFERRING_PREFETCH = 32;
-    private static final String CANCELLED = "RabbitMQ cancelled the consumer";
+    private static final String STUCK =
+            "the data source does not answer, and the wait cannot be ended: set the driver's loginTimeout";
 
     private final Processor processor;
     private final Runner runner;
@@ -37,8 +34,9 @@ public final class Consumer {
     private final String queue;
     private final CountDownLatch stopping = new CountDownLatch(1);
     private final ReentrantLock running = new ReentrantLock();
-    private volatile Scheduler scheduler;
+    private volatile Subscription subscription;
     private volatile Retries retries;
+    private int partitions;
     private int prefetch;
     private int workers = 1;
     private int batchSize = 1;
@@ -101,6 +99,21 @@ public final class Consumer {
         return this;
     }
 
+    /**
+     * Consumes the queues that {@code postrider queue declare --partitions} has created, which RabbitMQ spreads over
+     * the replicas. They share the workers and the prefetch. The processor must have {@link Processor#retryFor}.
+     */
+    public Consumer partitions(int count) {
+        if (count < 1) {
+            throw new IllegalArgumentException("partitions must be at least 1");
+        }
+        if (!processor.options.defers()) {
+            throw new IllegalStateException("partitions requires retryFor: call it on the processor first");
+        }
+        partitions = count;
+        return this;
+    }
+
     /** Lets up to {@code size} messages that arrive within {@code wait} share a transaction. */
     public Consumer batches(int size, Duration wait) {
         if (size < 1 || wait.isNegative() || wait.toHours() > 1) {
@@ -111,7 +124,7 @@ public final class Consumer {
         return this;
     }
 
-    /** Reports each acknowledged message with its last outcome. See {@link OutcomeListener}. */
+    /** Reports each message that is being acknowledged, with its last outcome. See {@link OutcomeListener}. */
     public Consumer onSettled(BiConsumer<Message, String> listener) {
         onSettled = Objects.requireNonNull(listener, "listener");
         return this;
@@ -124,34 +137,39 @@ public final class Consumer {
 
     /**
      * Handles each message once, and each aggregate in order, until {@link #stop} is called or this thread is
-     * interrupted. Then closes the processor. The first worker is this thread.
+     * interrupted. Then closes the processor. Handlers run on threads of the loop.
      */
     public void run(Handler handler) throws InterruptedException {
         runner.attempt.hasWorkers = workers > 1;
-        runner.attempt.isStopping = () -> stopping.getCount() == 0 || Thread.currentThread().isInterrupted();
+        runner.attempt.isStopping = () -> stopping.getCount() == 0 || Workers.isCancelled();
+        Watchdog.Listener listener = this::onDatabaseProblem;
         running.lock();
         try (processor) {
             health.set(broker, "starting", "");
             // An earlier run may have been interrupted.
             runner.reporter.databaseWorks();
             health.clear(this);
+            runner.calls.watchdog.listeners.add(listener);
             runner.reporter.reportTo(runner.reporter.metrics());
             var due = new Retries(runner);
             retries = due;
             Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
                     processor.options.defers() ? workers : 0, () -> retry(handler, due), due::stop);
         } finally {
+            runner.calls.watchdog.listeners.remove(listener);
             health.set(this, "stopped", "");
             running.unlock();
         }
     }
 
-    /** Lets running handlers finish, and waits up to 30 seconds for {@link #run} to return. */
+    /**
+     * Lets running handlers finish, and waits up to 30 seconds for {@link #run} to return, unless a handler calls it.
+     */
     public void stop() {
         beginStop();
         // Without a limit, a handler that calls System.exit would wait for a shutdown hook that waits for it.
         try {
-            if (running.tryLock(30, TimeUnit.SECONDS)) {
+            if (!Workers.isWorker() && running.tryLock(30, TimeUnit.SECONDS)) {
                 running.unlock();
             }
         } catch (InterruptedException interrupt) {
@@ -162,8 +180,8 @@ public final class Consumer {
     private void beginStop() {
         health.set(this, "stopped", "");
         stopping.countDown();
-        if (scheduler != null) {
-            scheduler.stop();
+        if (subscription != null) {
+            subscription.jobs.stop();
         }
         if (retries != null) {
             retries.stop();
@@ -184,10 +202,14 @@ public final class Consumer {
 
     private void consumeUntilStopped(Handler handler, Retries due) throws InterruptedException {
         var outage = new Outage("cannot consume from " + queue);
+        var queues = new Queues(queue, partitions);
         while (stopping.getCount() > 0) {
             try {
-                runner.check();
-                subscribe(handler, outage);
+                if (runner.calls.watchdog.isStuck()) {
+                    throw new SQLException(STUCK);
+                }
+                runner.check(partitions > 0);
+                consume(queues, handler, outage);
             } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
                 health.set(broker, error instanceof SQLException ? "database" : "broker", Outage.describe(error));
                 stopping.await(outage.delayAfter(error), TimeUnit.MILLISECONDS);
@@ -196,82 +218,66 @@ public final class Consumer {
         due.stop();
     }
 
-    private void subscribe(Handler handler, Outage outage) throws IOException, TimeoutException, InterruptedException {
+    private void consume(Queues queues, Handler handler, Outage outage)
+            throws IOException, TimeoutException, InterruptedException {
         int enough = workers == 1 && batchSize == 1 ? 1 : (int) Math.min(65_535, workers * Math.max(8, 2L * batchSize));
         int count = prefetch > 0 ? prefetch : Math.max(enough, processor.options.defers() ? DEFERRING_PREFETCH : 1);
-        var jobs = new Scheduler(workers, batchSize, batchWait, count);
-        scheduler = jobs;
         var connection = broker.connect();
         try {
-            var channel = openChannel(connection, count, jobs);
-            health.clear(broker);
-            // A listener that is added to a closed channel is called at once.
-            channel.addShutdownListener(cause -> endSubscription(jobs, cause.toString()));
-            if (stopping.getCount() > 0) {
-                Workers.Work work = () -> work(jobs, channel, handler, outage);
-                Workers.runBeside(work, "postrider-worker", workers - 1, work, jobs::stop);
-            }
-            if (stopping.getCount() > 0) {
-                throw new IOException(Objects.toString(channel.getCloseReason(), CANCELLED));
-            }
+            subscription =
+                    queues.subscribe(connection, count, each -> new Scheduler(workers, batchSize, batchWait, each));
+            runWorkers(subscription, handler, outage);
         } finally {
-            runner.abandon(jobs.remaining());
-            jobs.end();
             connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
         }
     }
 
-    /** A late call for an earlier subscription must not change the status. */
-    private void endSubscription(Scheduler jobs, String detail) {
-        synchronized (jobs) {
-            if (!jobs.hasEnded()) {
-                health.set(broker, "broker", detail);
-                jobs.end();
+    private void runWorkers(Subscription from, Handler handler, Outage outage)
+            throws IOException, InterruptedException {
+        try {
+            health.clear(broker);
+            from.onEnd(() -> health.set(broker, "broker", from.endReason()));
+            if (stopping.getCount() > 0) {
+                Workers.Work work = () -> work(from, handler, outage);
+                Workers.runBeside(() -> {}, "postrider-worker", workers, work, from.jobs::stop);
             }
+            if (stopping.getCount() > 0) {
+                throw new IOException(from.endReason());
+            }
+        } finally {
+            from.onEnd(() -> {}); // A late event of this subscription must not change the status.
+            from.flush();
+            runner.abandon(from.jobs.remaining());
         }
     }
 
-    private Channel openChannel(Connection connection, int count, Scheduler jobs) throws IOException {
-        if (count > 1) {
-            try {
-                // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-                // which then overtakes the others.
-                return consume(connection, count, jobs, Map.of("x-consumer-timeout", Duration.ofDays(365).toMillis()));
-            } catch (IOException error) {
-                // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
-                if (!(error.getCause() instanceof ShutdownSignalException signal
-                        && signal.getReason() instanceof AMQP.Channel.Close close
-                        && close.getReplyCode() == AMQP.PRECONDITION_FAILED)) {
-                    throw error;
-                }
-            }
-        }
-        return consume(connection, count, jobs, Map.of());
-    }
-
-    private Channel consume(Connection connection, int count, Scheduler jobs, Map<String, Object> arguments)
-            throws IOException {
-        var channel = connection.createChannel();
-        channel.basicQos(count);
-        channel.basicConsume(queue, false, arguments, (tag, delivery) -> {
-            var message = Message.of(delivery.getEnvelope(), delivery.getProperties(), delivery.getBody());
-            jobs.add(new Job(message, delivery));
-        }, tag -> endSubscription(jobs, CANCELLED));
-        return channel;
-    }
-
-    private void work(Scheduler jobs, Channel channel, Handler handler, Outage outage) throws InterruptedException {
-        for (var batch = jobs.take(); !batch.isEmpty(); batch = jobs.take()) {
+    private void work(Subscription from, Handler handler, Outage outage) throws InterruptedException {
+        var batch = from.jobs.take();
+        while (!batch.isEmpty()) {
             runner.advance(batch, handler, job -> broker.park(job, processor.inbox().consumer(), queue));
-            for (var job : jobs.giveBack(batch)) {
-                try {
-                    channel.basicAck(job.delivery.getEnvelope().getDeliveryTag(), false);
-                    onSettled.accept(job.message, job.step.outcome());
-                    outage.reset();
-                } catch (IOException | ShutdownSignalException lost) {
-                    endSubscription(jobs, Outage.describe(lost)); // RabbitMQ delivers the message again.
+            var settled = from.jobs.giveBack(batch);
+            if (!settled.isEmpty() && from.acknowledge(settled)) {
+                outage.reset();
+                for (var job : settled) {
+                    Callbacks.notify(job, "onSettled", () -> onSettled.accept(job.message, job.step.outcome()));
                 }
             }
+            batch = from.jobs.takeFull();
+            if (batch.isEmpty()) {
+                from.flush(); // Unsent acknowledgements take up prefetch, which this worker now needs.
+                batch = from.jobs.take();
+            }
+        }
+    }
+
+    private void onDatabaseProblem(String problem, boolean isStuck) {
+        if (problem == null) {
+            health.clear(runner.calls.watchdog);
+        } else {
+            health.set(runner.calls.watchdog, "database", isStuck ? STUCK : problem);
+        }
+        if (isStuck && subscription != null) {
+            subscription.giveUp(STUCK);
         }
     }
 }

@@ -13,7 +13,7 @@ final class DatabaseUrl {
             + "(?:(?<user>[^:@/]*)(?::(?<password>[^@/]*))?@)?(?<address>[^?]*)(?:\\?(?<query>.*))?");
 
     // Server-side prepared statements do not survive a transaction pooler. The URL can override all three.
-    private static final String DEFAULTS = "prepareThreshold=0&connectTimeout=10&tcpKeepAlive=true&";
+    private static final String DEFAULTS = "prepareThreshold=0&loginTimeout=25&connectTimeout=10&tcpKeepAlive=true&";
 
     private DatabaseUrl() {}
 

@@ -1,9 +1,14 @@
 package postrider;
 
+import java.lang.System.Logger;
+import java.lang.System.Logger.Level;
 import java.util.Base64;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /** The store with {@code retryFor}: the deferred messages of one queue. The rules are in inbox_deferred.sql. */
 final class Deferrals extends Store {
+    private static final Logger LOG = System.getLogger("postrider");
+
     /**
      * A deferred message for which inbox_take has started an attempt.
      *
@@ -15,6 +20,7 @@ final class Deferrals extends Store {
     record Take(String verdict, Job job) {}
 
     private final String queue;
+    private final AtomicBoolean hasCheckedStranded = new AtomicBoolean();
     private volatile String bookmark;
 
     Deferrals(Inbox inbox, Options options, Calls calls, String queue) {
@@ -46,8 +52,33 @@ final class Deferrals extends Store {
         return new Result(Result.Kind.parse(row[0]));
     }
 
+    /** Makes the messages that were deferred under the name of a partition belong to the queue. */
+    void adoptPartitions() throws Exception {
+        calls.call(new Query("select postrider.inbox_adopt_partitions(?, ?)", inbox.consumer(), queue));
+    }
+
+    /** Warns once about deferred messages that this consumer will not retry. It never fails. */
+    void warnOfStranded() {
+        if (hasCheckedStranded.getAndSet(true)) {
+            return;
+        }
+        boolean defers = options.defers();
+        var query = new Query("select postrider.inbox_stranded(?, ?)", inbox.consumer(), defers ? queue : null);
+        try {
+            var row = defers ? calls.fallbacks.optional("inbox_stranded", () -> calls.call(query)) : calls.call(query);
+            if (row != null && row[0] != null) {
+                LOG.log(Level.WARNING, row[0]);
+            }
+        } catch (Exception error) {
+            hasCheckedStranded.set(!Query.isDisconnection(error));
+            if (!Query.sqlState(error).equals("42883")) {
+                LOG.log(Level.WARNING, "cannot look for stranded messages: " + Outage.describe(error));
+            }
+        }
+    }
+
     Take take(boolean alone) throws Exception {
-        var row = calls.call(new Query("select verdict, bookmark, number, attempt, source, message_id, aggregate,"
+        var row = calls.poll(new Query("select verdict, bookmark, number, attempt, source, message_id, aggregate,"
                 + " seq, encode(properties, 'base64'), encode(body, 'base64') from postrider.inbox_take(?, ?, ?, ?)",
                 inbox.consumer(), queue, alone, bookmark));
         bookmark = row[1];
@@ -81,7 +112,8 @@ final class Deferrals extends Store {
     }
 
     private Query deferQuery(Job job, String id, String aggregate, String error) {
-        return new Query("select postrider.inbox_defer(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", inbox.consumer(), id,
+        return new Query("select postrider.inbox_defer(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+                + " from set_config('postrider.may_hold', 'on', true)", inbox.consumer(), id,
                 job.message.body(), StoredProperties.encode(job.message), options.retryFor, job.step.reason(), error,
                 queue, inbox.source(), aggregate, Claim.validSeq(inbox, job.message));
     }

@@ -11,6 +11,8 @@ final class Job {
 
     // The scheduler handles jobs with equal keys in order.
     Object key;
+    /** The queue or the partition that has delivered it. */
+    String queue = "";
     long received = System.nanoTime();
     boolean running;
     /** A transaction has reached the job before, so it does not join a batch. */

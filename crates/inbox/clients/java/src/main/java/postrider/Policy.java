@@ -29,6 +29,7 @@ abstract class Policy {
         boolean lost;
         int conflicts;
         int outages;
+        int holds;
         Long earlySince;
 
         History(boolean isRetry) {
@@ -139,6 +140,7 @@ abstract class Policy {
                 case EARLY, MISMATCH, CRASHED -> Step.store(result, result.kind().toString());
                 case INVALID -> Step.store(result, "poison");
                 case INTERRUPTED -> Step.store(last.cause(), last.reason());
+                case HOLD -> Step.waitFor(doublingMillis(++history.holds, 1000));
                 case FULL -> last.repeat(1000, "full");
                 case HANDLED, RETRYING, BLOCKED -> {
                     if (history.isRetry && last.reason() == null) {

@@ -3,9 +3,11 @@ package postrider;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.Collections;
 import java.util.Deque;
+import java.util.IdentityHashMap;
+import java.util.Set;
 import java.util.concurrent.ConcurrentLinkedDeque;
-import java.util.function.IntSupplier;
 import javax.sql.DataSource;
 import org.postgresql.PGConnection;
 
@@ -16,37 +18,39 @@ import org.postgresql.PGConnection;
 final class Pool implements Transactions {
     private final Deque<Connection> idle = new ConcurrentLinkedDeque<>();
     private final DataSource dataSource;
-    private final IntSupplier statementTimeoutMillis;
+    private final Set<Connection> inUse =
+            Collections.synchronizedSet(Collections.newSetFromMap(new IdentityHashMap<>()));
 
-    Pool(DataSource dataSource, IntSupplier statementTimeoutMillis) {
+    Pool(DataSource dataSource) {
         this.dataSource = dataSource;
-        this.statementTimeoutMillis = statementTimeoutMillis;
     }
 
     @Override
     public void run(Work work) throws Exception {
-        var connection = idle.poll();
-        boolean isNew = connection == null;
+        var kept = idle.poll();
+        var connection = kept != null ? kept : dataSource.getConnection();
+        if (!inUse.add(connection)) {
+            throw new SQLException("the data source has returned a connection that another transaction is using:"
+                    + " pass a pool, or a data source that opens a connection for each call");
+        }
+        boolean autoCommit = false;
         boolean isReusable = false;
         try {
-            if (isNew) {
-                connection = dataSource.getConnection();
-                // Detects a server that no longer answers at all.
-                int limit = statementTimeoutMillis.getAsInt();
-                connection.setNetworkTimeout(Runnable::run, limit == 0 ? 0 : limit + 30_000);
-            }
+            autoCommit = connection.getAutoCommit();
             connection.setAutoCommit(false);
             work.run(connection);
             connection.commit();
             isReusable = true;
         } catch (RuntimeException error) {
-            isReusable = rollBack(connection);
+            isReusable = true;
             throw error;
         } catch (SQLException error) {
             // A connection is not kept after any other SQLException, because there may have been a failover.
-            isReusable = Query.isConflict(error) && rollBack(connection);
+            isReusable = Query.isConflict(error);
             throw error;
         } finally {
+            isReusable &= reset(connection, autoCommit);
+            inUse.remove(connection);
             if (isReusable && connection instanceof PGConnection) {
                 idle.push(connection);
             } else {
@@ -69,20 +73,28 @@ final class Pool implements Transactions {
         }
     }
 
-    private static boolean rollBack(Connection connection) {
+    /** Closes the idle connections, and has the application's pool renew its own. */
+    void discardIdle() {
+        close();
+        Hikari.evictConnections(dataSource);
+    }
+
+    /** Rolls back what is still open, and restores auto-commit, which not every pool does. */
+    private static boolean reset(Connection connection, boolean autoCommit) {
         try {
-            if (connection != null) {
-                connection.rollback();
-            }
-            return connection != null;
+            connection.rollback();
+            connection.setAutoCommit(autoCommit);
+            return true;
         } catch (SQLException error) {
             return false;
         }
     }
 
     private static void disconnect(Connection connection) {
-        try (connection) {
-            rollBack(connection);
+        try {
+            if (connection != null) {
+                connection.close();
+            }
         } catch (SQLException error) {
             System.getLogger("postrider").log(Level.DEBUG, "the connection was already broken", error);
         }

@@ -6,20 +6,23 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.ReentrantReadWriteLock;
 import javax.sql.DataSource;
 
 /**
- * Runs handlers in inbox transactions, through failures and database outages. It handles one message at a time, and
- * connects on first use. It is thread-safe once configured.
+ * Runs handlers in inbox transactions, through failures and database outages. It connects on first use, and is
+ * thread-safe once configured. Concurrent calls run side by side, unless their messages have the same aggregate.
  */
 public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
     private static final Duration FOREVER = Duration.ofDays(36_500);
 
-    final Options options;
+    final Options options = new Options();
     Runner runner;
     private final Inbox inbox;
-    private final Object retrying = new Object();
+    private final AggregateLocks aggregates = new AggregateLocks();
+    /** Running calls share it, so that {@link #close} can wait for them. */
+    private final ReentrantReadWriteLock inUse = new ReentrantReadWriteLock();
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
     public Processor(Inbox inbox, String databaseUrl) {
@@ -28,21 +31,13 @@ public final class Processor implements AutoCloseable {
 
     /** Takes a connection for each transaction. It keeps them until it is closed, unless they come from a pool. */
     public Processor(Inbox inbox, DataSource dataSource) {
-        this(inbox, Objects.requireNonNull(dataSource, "dataSource"), new Options());
+        this(inbox, new Pool(Objects.requireNonNull(dataSource, "dataSource")));
     }
 
     /** Uses the application's transactions, such as {@link SpringTransactions}. */
     public Processor(Inbox inbox, Transactions transactions) {
-        this(inbox, Objects.requireNonNull(transactions, "transactions"), new Options());
-    }
-
-    private Processor(Inbox inbox, DataSource dataSource, Options options) {
-        this(inbox, new Pool(dataSource, () -> options.statementTimeoutMillis), options);
-    }
-
-    private Processor(Inbox inbox, Transactions transactions, Options options) {
+        Objects.requireNonNull(transactions, "transactions");
         this.inbox = Objects.requireNonNull(inbox, "inbox");
-        this.options = options;
         this.runner = new Runner(inbox, options, new Calls(transactions, options));
     }
 
@@ -112,47 +107,71 @@ public final class Processor implements AutoCloseable {
      *
      * @throws RejectedException if the message must be parked or dead-lettered
      */
-    public synchronized Verdict process(Message message, Handler handler) throws InterruptedException {
+    public Verdict process(Message message, Handler handler) throws InterruptedException {
         var job = new Job(message, null);
+        var aggregate = Claim.storableAggregate(message);
+        inUse.readLock().lockInterruptibly();
         try {
+            if (inUse.getReadLockCount() > 1) {
+                runner.attempt.hasWorkers = true;
+            }
+            aggregates.lock(aggregate);
             while (!job.isDone()) {
                 TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
+                if (job.result.kind() == Result.Kind.EARLY) {
+                    aggregates.unlock(aggregate); // Another caller may be waiting with the missing message.
+                    aggregates.lock(aggregate);
+                }
                 runner.advance(List.of(job), handler);
             }
+            runner.deferrals.warnOfStranded();
         } catch (InterruptedException stop) {
             runner.abandon(List.of(job));
             throw stop;
+        } finally {
+            aggregates.unlock(aggregate);
+            inUse.readLock().unlock();
         }
         return job.verdict();
     }
 
     /**
      * Retries the deferred messages that are due, one after another, and returns their number. Call it about once a
-     * second. It may run while another thread is in {@link #process}. If the database is unusable, it logs that and
+     * second. Several threads may call it, beside {@link #process}. If the database is unusable, it logs that and
      * returns, unless it has already begun a retry.
      */
     public int runDue(Handler handler) throws InterruptedException {
         if (!options.defers()) {
             throw new IllegalStateException("runDue needs a processor with retryFor");
         }
-        synchronized (retrying) {
+        inUse.readLock().lockInterruptibly();
+        try {
             runner.reporter.metrics();
-            return new Retries(runner).runDue(handler);
+            int count = new Retries(runner).runDue(handler);
+            if (runner.reporter.health.status().ready()) {
+                runner.deferrals.warnOfStranded();
+            }
+            return count;
+        } finally {
+            inUse.readLock().unlock();
         }
     }
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
-    public synchronized void check() throws SQLException {
-        runner.check();
+    public void check() throws SQLException {
+        runner.check(false);
     }
 
-    /** Waits for running calls and closes the processor's own connections. */
+    /** Waits up to 30 seconds for running calls, and closes the processor's own connections. */
     @Override
-    public synchronized void close() {
-        synchronized (retrying) {
-            if (runner.calls.transactions instanceof Pool pool) {
-                pool.close();
+    public void close() {
+        try {
+            if (inUse.getReadHoldCount() == 0 && inUse.writeLock().tryLock(30, TimeUnit.SECONDS)) {
+                inUse.writeLock().unlock();
             }
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
         }
+        runner.calls.close();
     }
 }

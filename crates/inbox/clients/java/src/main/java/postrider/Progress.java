@@ -59,13 +59,13 @@ final class Progress {
             }
             // The driver sends nothing for the pool's own commit() if the transaction has already ended.
             execute(database, transactions instanceof Pool ? RELEASE_GUARD + "; commit" : RELEASE_GUARD);
-        } catch (Exception | Error cause) {
+        } catch (Throwable cause) {
             // The statement after a handler fails like this if the handler has broken or ended the transaction.
             boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|34000");
             if (!blamed || lastVerdict() != Verdict.PROCESS) {
                 throw cause;
             }
-            failure = cause;
+            failure = Callbacks.readable(cause);
             state = examine(database);
             throw new Rollback();
         }

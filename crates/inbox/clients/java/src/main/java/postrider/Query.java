@@ -9,9 +9,12 @@ import java.util.stream.Stream;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
-    /** Prepends statements whose results are ignored. They are sent in the same round trip. */
-    Query after(String statements) {
-        return new Query(statements + sql, parameters);
+    /** Prepends statements with one parameter. They are sent in the same round trip, and their results are ignored. */
+    Query after(String statements, Object parameter) {
+        var all = new Object[parameters.length + 1];
+        all[0] = parameter;
+        System.arraycopy(parameters, 0, all, 1, parameters.length);
+        return new Query(statements + sql, all);
     }
 
     /** Returns the columns as text. */
@@ -53,6 +56,11 @@ record Query(String sql, Object... parameters) {
     /** Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock. */
     static boolean isConflict(Throwable error) {
         return sqlState(error).matches("40001|40P01");
+    }
+
+    /** Whether the connection was lost or could not be opened. */
+    static boolean isDisconnection(Throwable error) {
+        return sqlState(error).matches("08...|57P..");
     }
 
     /** Whether the database refused a message's own id or sequence number, so that waiting does not help. */

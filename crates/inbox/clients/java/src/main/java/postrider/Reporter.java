@@ -58,9 +58,11 @@ final class Reporter {
         metrics().handlerStarted();
         long started = System.nanoTime();
         var outer = Cause.enter(message);
+        Workers.setInHandler(true);
         try {
             Tracing.handle(consumer, queue, handler, message, connection);
         } finally {
+            Workers.setInHandler(false);
             Cause.restore(outer);
             metrics().handlerEnded(System.nanoTime() - started);
         }
@@ -78,11 +80,8 @@ final class Reporter {
         var outcome = job.step.outcome();
         if (outcome != null) {
             count(OUTCOME_COUNTERS.get(outcome));
-            try {
-                options.listener.onOutcome(job.message, outcome, Duration.ofNanos(job.nanos));
-            } catch (RuntimeException error) {
-                LOG.log(Level.ERROR, job + ": the outcome listener failed", error);
-            }
+            Callbacks.notify(job, "outcome",
+                    () -> options.listener.onOutcome(job.message, outcome, Duration.ofNanos(job.nanos)));
         }
     }
 

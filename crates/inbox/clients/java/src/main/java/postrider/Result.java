@@ -40,6 +40,7 @@ record Result(Kind kind, String text, Throwable error, int attempts, Instant fir
         RETRYING, // This and the next two are the states of a deferred message.
         BLOCKED,
         STOPPED,
+        HOLD, // Nothing was stored, because the aggregate is catching up.
         FULL, // The deferred messages are at their limit.
         LOCKED, // Another transaction has locked the aggregate.
 

@@ -45,7 +45,7 @@ final class Retries {
             if (verdict.equals("retry")) {
                 count++;
             } else if (verdict.equals("slow")) {
-                runner.calls.heartbeat();
+                runner.calls.watchdog.heartbeats.endFrozenSessions();
             }
         }
         return count;
@@ -81,7 +81,7 @@ final class Retries {
                 return take;
             }
         } catch (Exception error) {
-            Attempt.throwIfInterrupted(error);
+            Workers.throwIfInterrupted(error);
             runner.reporter.health.set(runner.deferrals, "database", Outage.describe(error));
             pollAfter(Math.max(POLL_MILLIS, outage.delayAfter(error)));
         }

@@ -66,11 +66,15 @@ final class Runner {
         return alone ? gate.writeLock() : gate.readLock();
     }
 
-    /** Throws unless the database accepts a claim. The trial claim is rolled back. */
-    void check() throws SQLException {
+    /** Prepares for consuming, and throws unless the database accepts a claim. The trial claim is rolled back. */
+    void check(boolean hasPartitions) throws SQLException {
         reporter.metrics();
         try {
             attempt.check(mode().store);
+            if (hasPartitions) {
+                deferrals.adoptPartitions();
+            }
+            deferrals.warnOfStranded();
         } catch (Exception error) {
             throw error instanceof SQLException own ? own : new SQLException(Query.describe(error), error);
         }
@@ -90,19 +94,14 @@ final class Runner {
     void advance(List<Job> jobs, Handler handler, Parker parker) throws InterruptedException {
         var job = jobs.get(0);
         job.tried = true;
-        var heartbeats = calls.startHeartbeats();
-        try {
-            if (job.step.action() == Action.WAIT) {
-                attemptInTurn(jobs, handler).forEach(it -> decide(it.job(), it.result(), System.nanoTime()));
-            }
-            if (job.step.action() == Action.STORE) {
-                decide(job, resultOf(() -> mode().store.save(job)), System.nanoTime());
-            }
-            if (job.step.action() == Action.PARK) {
-                decide(job, resultOf(() -> park(job, parker)), System.nanoTime());
-            }
-        } finally {
-            heartbeats.cancel(false);
+        if (job.step.action() == Action.WAIT) {
+            attemptInTurn(jobs, handler).forEach(it -> decide(it.job(), it.result(), System.nanoTime()));
+        }
+        if (job.step.action() == Action.STORE) {
+            decide(job, resultOf(() -> mode().store.save(job)), System.nanoTime());
+        }
+        if (job.step.action() == Action.PARK) {
+            decide(job, resultOf(() -> park(job, parker)), System.nanoTime());
         }
     }
 
@@ -166,7 +165,7 @@ final class Runner {
         try {
             return step.call();
         } catch (Exception error) {
-            Attempt.throwIfInterrupted(error);
+            Workers.throwIfInterrupted(error);
             boolean isLocked = Query.sqlState(error).equals("55P03") || Query.isConflict(error);
             return new Result(isLocked ? Kind.LOCKED : Kind.OUTAGE, Outage.describe(error), error);
         }

@@ -16,6 +16,7 @@ final class Scheduler {
     private final int workers;
     private final int batchSize;
     private final long batchWaitNanos;
+    /** The prefetch of each queue. */
     private final int prefetch;
     private int running;
     private boolean exclusive;
@@ -47,12 +48,8 @@ final class Scheduler {
      */
     synchronized void end() {
         ended = true;
-        jobs.removeIf(job -> !job.running && !job.tried);
+        dropWaiting();
         notifyAll();
-    }
-
-    synchronized boolean hasEnded() {
-        return ended;
     }
 
     synchronized void stop() {
@@ -73,19 +70,18 @@ final class Scheduler {
             var batch = new ArrayList<Job>();
             long wait = exclusive ? Long.MAX_VALUE : choose(batch);
             if (wait <= 0) {
-                if (outages > 0) {
-                    pause();
-                }
-                running++;
-                exclusive = batch.get(0).isAlone();
-                batch.forEach(job -> job.running = true);
-                notify(); // There may be work for the next worker too.
-                return batch;
+                return start(batch);
             }
             TimeUnit.NANOSECONDS.timedWait(this, wait);
         }
         notifyAll();
         return List.of();
+    }
+
+    /** Returns a full batch if one can start at once, and otherwise no jobs. */
+    synchronized List<Job> takeFull() {
+        var batch = new ArrayList<Job>();
+        return !stopped && !exclusive && choose(batch) <= 0 && batch.size() == batchSize ? start(batch) : List.of();
     }
 
     /** Ends a turn that take began. Removes and returns the jobs to acknowledge. */
@@ -114,7 +110,32 @@ final class Scheduler {
         }
         var settled = batch.stream().filter(Job::isDone).toList();
         settled.forEach(jobs::remove);
+        if (ended) {
+            dropWaiting();
+        }
         return settled;
+    }
+
+    private List<Job> start(List<Job> batch) {
+        if (outages > 0) {
+            pause();
+        }
+        running++;
+        exclusive = batch.get(0).isAlone();
+        batch.forEach(job -> job.running = true);
+        notify(); // There may be work for the next worker too.
+        return batch;
+    }
+
+    /** Leaves the jobs that have not begun or are held to the next subscription, with the rest of their aggregates. */
+    private void dropWaiting() {
+        var dropped = new HashSet<>();
+        jobs.removeIf(job -> {
+            if (!job.running && (!job.tried || job.result.kind() == Result.Kind.HOLD)) {
+                dropped.add(job.key);
+            }
+            return !job.running && dropped.contains(job.key);
+        });
     }
 
     private void pause() {
@@ -152,6 +173,8 @@ final class Scheduler {
         if (batch.isEmpty()) {
             return wait;
         }
-        return jobs.size() >= prefetch ? 0 : Math.min(wait, batch.get(0).received + batchWaitNanos - now);
+        var first = batch.get(0);
+        boolean canGrow = jobs.stream().filter(job -> job.queue.equals(first.queue)).count() < prefetch;
+        return !canGrow ? 0 : Math.min(wait, first.received + batchWaitNanos - now);
     }
 }

@@ -23,8 +23,8 @@ public final class SpringTransactions implements Transactions {
     private static final TransactionDefinition NEW =
             new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
 
+    final DataSource dataSource;
     private final PlatformTransactionManager manager;
-    private final DataSource dataSource;
 
     /** Takes a transaction manager and the data source that it manages. */
     public SpringTransactions(PlatformTransactionManager manager, DataSource dataSource) {
@@ -53,7 +53,7 @@ public final class SpringTransactions implements Transactions {
         isolateHooks(committed);
         try {
             manager.commit(status);
-        } catch (RuntimeException error) {
+        } catch (RuntimeException | Error error) {
             if (!committed.get()) {
                 throw error;
             }
@@ -110,6 +110,7 @@ public final class SpringTransactions implements Transactions {
     }
 
     private static void logHookFailure(Throwable error) {
-        System.getLogger("postrider").log(Level.ERROR, "a hook failed after its message was committed", error);
+        System.getLogger("postrider").log(Level.ERROR, "a hook failed after its message was committed",
+                Callbacks.readable(error));
     }
 }

@@ -150,6 +150,8 @@ public final class Testing {
             var savepoint = database.setSavepoint();
             try {
                 work.run(database);
+                // The library's limit would otherwise apply to the rest of the test's transaction.
+                new Query("set local idle_in_transaction_session_timeout = 0").fetch(database);
             } catch (Exception | Error error) {
                 try {
                     database.rollback(savepoint);

@@ -8,6 +8,7 @@ import io.opentelemetry.api.trace.TraceFlags;
 import io.opentelemetry.api.trace.TraceState;
 import io.opentelemetry.context.Context;
 import java.sql.Connection;
+import java.util.concurrent.Callable;
 import java.util.regex.Pattern;
 
 /** Carries the W3C trace context from emit to the handler, if opentelemetry-api is on the class path. */
@@ -33,8 +34,20 @@ final class Tracing {
         }
     }
 
+    /** Makes a call under a parent that is not sampled, so that instrumented drivers and pools record no spans. */
+    static <T> T unsampled(Callable<T> call) throws Exception {
+        return INSTALLED ? Api.unsampled(call) : call.call();
+    }
+
     /** This class is loaded only if OpenTelemetry is there. */
     private static final class Api {
+        private static final SpanContext UNSAMPLED =
+                SpanContext.create("f".repeat(32), "f".repeat(16), TraceFlags.getDefault(), TraceState.getDefault());
+
+        static <T> T unsampled(Callable<T> call) throws Exception {
+            return Context.current().with(Span.wrap(UNSAMPLED)).wrap(call).call();
+        }
+
         static String traceparent() {
             var span = Span.current().getSpanContext();
             var flags = span.getTraceFlags().asHex();

@@ -1,14 +1,45 @@
 package postrider;
 
+import java.nio.channels.ClosedByInterruptException;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.atomic.AtomicReference;
 
-/** Threads that work beside the calling one, and do not outlive its work. */
+/**
+ * The threads on which a loop runs handlers. They are not the application's own, so that an interrupt that stops the
+ * loop can be told from one that a handler has caused.
+ */
 final class Workers {
     /** The life of a thread. */
     interface Work {
         void run() throws InterruptedException;
+    }
+
+    /** The application can interrupt it only during a handler, and that does not outlast the handler. */
+    private static final class Worker extends Thread {
+        private final Object lock = new Object();
+        private volatile boolean isCancelled;
+        private boolean inHandler;
+
+        Worker(Runnable life, String name) {
+            super(life, name);
+        }
+
+        @Override
+        public void interrupt() {
+            synchronized (lock) {
+                if (inHandler || isCancelled) {
+                    super.interrupt();
+                }
+            }
+        }
+
+        void cancel() {
+            isCancelled = true;
+            interrupt();
+        }
     }
 
     private Workers() {}
@@ -19,9 +50,9 @@ final class Workers {
      */
     static void runBeside(Work own, String name, int count, Work work, Runnable stop) throws InterruptedException {
         var failure = new AtomicReference<Throwable>();
-        var others = new ArrayList<Thread>();
+        var others = new ArrayList<Worker>();
         for (int number = 1; number <= count; number++) {
-            others.add(new Thread(() -> {
+            others.add(new Worker(() -> {
                 try {
                     work.run();
                 } catch (InterruptedException | RuntimeException | Error error) {
@@ -36,7 +67,7 @@ final class Workers {
             join(others);
         } finally {
             stop.run();
-            others.forEach(Thread::interrupt);
+            others.forEach(Worker::cancel);
             join(others);
         }
         if (failure.get() instanceof InterruptedException interrupt) {
@@ -46,7 +77,43 @@ final class Workers {
         }
     }
 
-    private static void join(List<Thread> threads) throws InterruptedException {
+    static boolean isWorker() {
+        return Thread.currentThread() instanceof Worker;
+    }
+
+    static boolean isCancelled() {
+        return Thread.currentThread() instanceof Worker worker && worker.isCancelled;
+    }
+
+    /** Marks the start or the end of a handler on this thread. */
+    static void setInHandler(boolean inHandler) {
+        if (Thread.currentThread() instanceof Worker worker) {
+            synchronized (worker.lock) {
+                worker.inHandler = inHandler;
+                if (!worker.isCancelled) {
+                    Thread.interrupted();
+                }
+            }
+        }
+    }
+
+    /** Throws if this thread was asked to stop, which then explains the error. */
+    static void throwIfInterrupted(Throwable error) throws InterruptedException {
+        boolean wasFlagged = Thread.interrupted();
+        if (isWorker() ? isCancelled() : wasFlagged || wrapsInterrupt(error)) {
+            throw error instanceof InterruptedException own ? own
+                    : (InterruptedException) new InterruptedException().initCause(error);
+        }
+    }
+
+    /** The failure of a future comes from another thread. */
+    private static boolean wrapsInterrupt(Throwable error) {
+        return Query.causes(error)
+                .takeWhile(cause -> !(cause instanceof ExecutionException || cause instanceof CompletionException))
+                .anyMatch(it -> it instanceof InterruptedException || it instanceof ClosedByInterruptException);
+    }
+
+    private static void join(List<Worker> threads) throws InterruptedException {
         for (var thread : threads) {
             thread.join();
         }

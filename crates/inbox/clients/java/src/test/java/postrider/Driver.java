@@ -14,6 +14,8 @@ import java.util.concurrent.locks.LockSupport;
 
 /** The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour. */
 public final class Driver {
+    static final Inbox INBOX = new Inbox("report-worker", "", true, false);
+
     static void handle(Message message, Connection database) throws SQLException {
         var write = new Query("select handle(?, ?, ?, ?, ?)", message.id(), message.type(),
                 message.headers().get("tenant"), message.body(), message.properties().getCorrelationId());
@@ -107,14 +109,18 @@ public final class Driver {
     }
 
     public static void main(String[] arguments) throws Exception {
+        run(new Processor(INBOX, System.getenv("DATABASE_URL")), Driver::handle);
+    }
+
+    /** Configures a loop from the environment, and runs it until SIGTERM. */
+    static void run(Processor processor, Handler handler) {
         var main = Thread.currentThread();
         var stopped = new Semaphore(0);
         Runtime.getRuntime().addShutdownHook(new Thread(() -> {
             main.interrupt();
             stopped.acquireUninterruptibly();
         }));
-        var processor = new Processor(new Inbox("report-worker", "", true, false), System.getenv("DATABASE_URL"))
-                .attempts(3)
+        processor.attempts(3)
                 .earlyWait(Duration.ofMillis(number("EARLY_WAIT_MS")))
                 .onOutcome((message, outcome, duration) -> {
                     if (!message.type().equals("placed")) {
@@ -123,6 +129,9 @@ public final class Driver {
                 });
         if (number("RETRY_FOR_MS") > 0) {
             processor.retryFor(Duration.ofMillis(number("RETRY_FOR_MS")));
+        }
+        if (number("STATEMENT_TIMEOUT_MS") > 0) {
+            processor.statementTimeout(Duration.ofMillis(number("STATEMENT_TIMEOUT_MS")));
         }
         if (number("METRICS_PORT") > 0) {
             Telemetry.serve(number("METRICS_PORT"));
@@ -134,8 +143,11 @@ public final class Driver {
             if (number("PREFETCH") > 0) {
                 consumer.prefetch(number("PREFETCH"));
             }
+            if (number("PARTITIONS") > 0) {
+                consumer.partitions(number("PARTITIONS"));
+            }
             printStatusChanges(consumer);
-            consumer.run(Driver::handle);
+            consumer.run(handler);
         } catch (InterruptedException stop) {
             System.out.println("driver stopped");
         } finally {

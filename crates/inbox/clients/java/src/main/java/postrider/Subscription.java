@@ -1,0 +1,115 @@
+package postrider;
+
+import com.rabbitmq.client.Channel;
+import com.rabbitmq.client.ShutdownSignalException;
+import java.io.IOException;
+import java.util.List;
+import java.util.Map;
+
+/** One channel with its deliveries, from a queue or from all its partitions. It is thread-safe. */
+final class Subscription {
+    /** The longest time for which an acknowledgement waits for others. */
+    private static final long ACK_DELAY_MILLIS = 200;
+
+    final Scheduler jobs;
+
+    private final Channel channel;
+    private final Acknowledgements acks;
+    /** Keeps the groups in order, because acknowledging a delivery twice closes the channel. */
+    private final Object sending = new Object();
+    private boolean hasTimer;
+    private String endReason;
+    private Runnable onEnd = () -> {};
+
+    Subscription(Channel channel, int prefetch, Scheduler jobs) throws IOException {
+        this.channel = channel;
+        this.jobs = jobs;
+        this.acks = new Acknowledgements(prefetch);
+        channel.basicQos(prefetch);
+        channel.addShutdownListener(cause -> end(cause.toString()));
+    }
+
+    void consume(String queue, Map<String, Object> arguments) throws IOException {
+        channel.basicConsume(queue, false, arguments, (tag, delivery) -> {
+            synchronized (acks) {
+                acks.delivered(delivery.getEnvelope().getDeliveryTag());
+            }
+            var message = Message.of(delivery.getEnvelope(), delivery.getProperties(), delivery.getBody());
+            var job = new Job(message, delivery);
+            job.queue = queue;
+            jobs.add(job);
+        }, tag -> end("RabbitMQ cancelled the consumer of " + queue));
+    }
+
+    /** Acknowledges the jobs now or soon. Returns false if RabbitMQ is going to deliver them again. */
+    boolean acknowledge(List<Job> settled) {
+        boolean isDue = false;
+        synchronized (acks) {
+            for (var job : settled) {
+                isDue |= acks.settle(job.delivery.getEnvelope().getDeliveryTag(), job.queue);
+            }
+            if (!isDue && !hasTimer) {
+                hasTimer = true;
+                Background.after(ACK_DELAY_MILLIS, this::onTimer);
+            }
+        }
+        if (isDue) {
+            flush();
+        }
+        return channel.isOpen();
+    }
+
+    /** Sends the acknowledgements that are waiting. */
+    void flush() {
+        try {
+            synchronized (sending) {
+                List<Acknowledgements.Ack> group;
+                synchronized (acks) {
+                    group = acks.drain();
+                }
+                for (var ack : group) {
+                    channel.basicAck(ack.tag(), ack.multiple());
+                }
+            }
+        } catch (IOException | ShutdownSignalException lost) {
+            end(Outage.describe(lost));
+        }
+    }
+
+    /** Replaces the listener, which is called at once if the subscription has already ended. */
+    synchronized void onEnd(Runnable listener) {
+        onEnd = listener;
+        if (endReason != null) {
+            listener.run();
+        }
+    }
+
+    synchronized String endReason() {
+        return endReason;
+    }
+
+    /** Lets a standby take over, without waiting for the workers. */
+    void giveUp(String reason) {
+        if (end(reason)) {
+            Background.THREADS.execute(() -> channel.getConnection().abort(Broker.CLOSE_TIMEOUT_MILLIS));
+        }
+    }
+
+    /** Returns false if it had already ended. */
+    private synchronized boolean end(String reason) {
+        if (endReason != null) {
+            return false;
+        }
+        endReason = reason;
+        onEnd.run();
+        jobs.end();
+        return true;
+    }
+
+    private void onTimer() {
+        synchronized (acks) {
+            hasTimer = false;
+        }
+        flush();
+    }
+}

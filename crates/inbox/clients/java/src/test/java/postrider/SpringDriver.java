@@ -1,0 +1,41 @@
+package postrider;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.net.URI;
+import javax.sql.DataSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+
+/** The driver of the conformance suite for {@link SpringTransactions} on a HikariCP pool. */
+public final class SpringDriver {
+    static final String HANDLE = "select handle(?, ?, ?, ?, ?)";
+
+    static DataSource pool() {
+        var url = URI.create(System.getenv("DATABASE_URL"));
+        var login = url.getUserInfo().split(":", 2);
+        var pool = new HikariDataSource();
+        pool.setJdbcUrl("jdbc:postgresql://" + url.getHost() + ":" + url.getPort() + url.getPath());
+        pool.addDataSourceProperty("loginTimeout", "10");
+        pool.setUsername(login[0]);
+        pool.setPassword(login[1]);
+        pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 1);
+        return pool;
+    }
+
+    static Object[] parameters(Message message) {
+        return new Object[] {message.id(), message.type(), message.headers().get("tenant"), message.body(),
+            message.properties().getCorrelationId()};
+    }
+
+    static void run(PlatformTransactionManager manager, DataSource pool, Handler handler) {
+        Driver.run(new Processor(Driver.INBOX, new SpringTransactions(manager, pool)), handler);
+    }
+
+    public static void main(String[] arguments) {
+        var pool = pool();
+        var jdbc = new JdbcTemplate(pool);
+        run(new JdbcTransactionManager(pool), pool,
+                (message, database) -> jdbc.queryForList(HANDLE, parameters(message)));
+    }
+}
