@@ -16,7 +16,9 @@ await consume('report-worker', work, {
   queue: process.argv[2],
   databaseUrl: process.env.DATABASE_URL,
   amqpUrl: process.env.AMQP_URL,
-  attempts: Number(process.env.ATTEMPTS ?? 8),
+  retryForMs: 3 * 24 * 3600 * 1000,
+  // More than the failures per second times the seconds that a failing attempt takes.
+  workers: 8,
   signal: stop.signal,
   logger: { debug: console.log, warn: console.log },
 });

@@ -4,8 +4,8 @@ import { randomUUID } from 'node:crypto';
 import type { ClientBase } from 'pg';
 import type { Calls } from './calls';
 import { causedBy } from './causation';
-import { fetch, isAboutTheMessage, isConflict, Pipelined, type Queryable, sqlstate } from './database';
-import { describe, describeFailure, EarlyError, MismatchError, PoisonError } from './errors';
+import { fetch, isAboutTheMessage, isConflict, Pipelined, sqlstate } from './database';
+import { describe, describeFailure, EarlyError, MismatchError, PoisonError, readable } from './errors';
 import {
   ANY_ISOLATION,
   type Claim,
@@ -24,9 +24,11 @@ import type { Settings } from './options';
 import { decodeMessage } from './properties';
 import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
+import { DeadlineError } from './session';
 import type { Store } from './store';
 import { inSpan } from './tracing';
-import { type Failure, GUARD, handleAll, Progress, ROLLBACK } from './transaction';
+import { type Failure, GUARD, handleAll, Progress, ROLLBACK, setup } from './transaction';
+import type { Work } from './watchdog';
 
 /** Writes through its second argument, and neither commits nor rolls back. */
 export type Handler<T = ClientBase> = (message: Delivered, database: T) => Promise<unknown>;
@@ -89,7 +91,7 @@ export class Attempt<T> {
     return results;
   }
 
-  /** Claims, handles and commits. Rejects if it has not reached a handler. */
+  /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has stopped answering. */
   private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, progress, { signal }] = [jobs[0] as Job, new Progress(), this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
@@ -98,15 +100,16 @@ export class Attempt<T> {
     }
     const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
     try {
-      const committed = await this.transact(claim, progress, takeTurn, async (transaction, sql) => {
+      const committed = await this.transact(claim, progress, takeTurn, async (transaction, sql, session) => {
         // This worker may have been waiting for a connection or a lock.
         if (this.concurrent && signal?.aborted) throw ROLLBACK;
-        const handle = (job: Job) => this.invoke(handler, job, transaction);
+        const handle = (job: Job) => session.handle(() => this.invoke(handler, job, transaction));
         await handleAll(sql, jobs, (job) => this.claimOf(job), handle, progress, signal);
       });
       if (committed && !progress.failure)
         return progress.verdicts.map((kind, index) => [jobs[index] as Job, { kind }]);
     } catch (cause) {
+      if (cause instanceof DeadlineError && progress.failure?.state !== 'ended') throw cause;
       if (!progress.failure) {
         if (jobs[1]?.tried) return this.split(cause);
         if (progress.verdicts[0] !== 'process') throw cause;
@@ -144,33 +147,37 @@ export class Attempt<T> {
     claim: Claim,
     progress: Progress,
     takeTurn: boolean,
-    work: (transaction: T, sql: Queryable) => Promise<void>,
+    work: Work<T>,
   ): Promise<boolean> {
-    const { fallbacks } = this.calls;
+    const { fallbacks, watchdog, timeoutMs } = this.calls;
     const { readCommitted } = fallbacks;
     try {
-      await this.calls.database(async (transaction, sql) => {
+      await watchdog.transact(async (transaction, sql, session) => {
         // An ORM needs a round trip for each statement of the setup.
         progress.oneCall = !(sql instanceof Pipelined || fallbacks.avoidOneCall || readCommitted || takeTurn);
-        const [source, setup] = progress.oneCall
-          ? [`postrider.inbox_guard(${this.calls.process}, ${this.calls.timeoutMs})`, []]
+        const [source, statements] = progress.oneCall
+          ? [`postrider.inbox_guard(${session.number}, ${timeoutMs})`, []]
           : [
               ANY_ISOLATION,
-              [...this.calls.setup(readCommitted), ...(takeTurn ? [this.turn()] : []), ...GUARD],
+              [
+                ...setup(session, timeoutMs, 'handler', readCommitted),
+                ...(takeTurn ? [this.turn()] : []),
+                ...GUARD,
+              ],
             ];
-        const verdict = await fetch(sql, claimStatement(claim, source), setup);
+        const verdict = await fetch(sql, claimStatement(claim, source), statements);
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
         // A `Database` may repeat the transaction by itself.
         progress.verdicts.splice(0, Infinity, verdict as Outcome);
         progress.failure = undefined;
-        await work(transaction, sql);
+        await work(transaction, sql, session);
       });
       return true;
     } catch (error) {
       if (error === ROLLBACK) return false;
-      if (progress.verdicts.length > 0 || !fallbacks.adapt(error, progress.oneCall, readCommitted))
+      if (progress.verdicts.length > 0 || !(await fallbacks.adapt(error, progress.oneCall, readCommitted)))
         throw error;
     }
     return this.transact(claim, progress, takeTurn, work);
@@ -183,7 +190,9 @@ export class Attempt<T> {
       : job.message;
     const handle = () =>
       inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
-        causedBy(message, () => lend(transaction, (lent) => handler(message, lent))),
+        causedBy(message, () => lend(transaction, (lent) => handler(message, lent))).catch((error) =>
+          Promise.reject(readable(error)),
+        ),
       );
     return this.reporter.metrics?.measure(handle) ?? handle();
   }

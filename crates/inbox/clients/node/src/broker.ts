@@ -1,79 +1,104 @@
 /** The RabbitMQ side of the consumer loop: receiving and parking. */
 
+import { readFileSync } from 'node:fs';
 import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
 import { describe, type RejectedError } from './errors';
 import { originalRoute } from './job';
+import { checkPartitions, exists, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
+import type { Reporter } from './reporter';
 import { within } from './retry';
+import { type Receiver, Subscription } from './subscription';
+import { type Broker, parseAmqpUrls } from './urls';
 
 /** One year in milliseconds. */
 const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };
 
 const PRECONDITION_FAILED = 406;
 
-/** A queue and its parking queue. */
+/** The time limit for opening a channel and subscribing. Each partition adds a second. */
+const SETUP_MS = 35_000;
+
+/** A smaller prefetch would make a busy partition wait for the broker after every message. */
+const PARTITION_PREFETCH_MIN = 4;
+
+/** A queue or its partitions, and its parking queue. */
 export class Queue {
-  private urls: string[];
+  private brokers: Broker[];
+  /** The limit of each subscription. */
+  private readonly prefetch: number;
+  /** The queues to consume from. Their priorities stay the same, so that a reconnection restores the balance. */
+  private readonly sources: [name: string, consumerArguments: object][];
 
   constructor(
     urls: string,
     private readonly name: string,
-    private readonly prefetch: number,
+    prefetch: number,
+    private readonly partitions?: number,
   ) {
-    if (!/^amqps?:\/\//.test(urls)) throw new TypeError('amqpUrl must start with amqp:// or amqps://');
+    this.brokers = parseAmqpUrls(urls);
     if (!name || !(prefetch >= 1 && prefetch <= 65535)) {
       throw new TypeError('queue must not be empty, and prefetch must be between 1 and 65535');
     }
-    this.urls = String(urls)
-      .split(/,\s*(?=amqps?:\/\/)/)
-      .map((text) => {
-        const url = new URL(text);
-        // amqplib then detects a silent broker within 24 seconds.
-        if (!url.searchParams.has('heartbeat')) url.searchParams.set('heartbeat', '8');
-        return url.href;
-      });
+    if (partitions != null && !(Number.isInteger(partitions) && partitions >= 1 && partitions <= 65535)) {
+      throw new TypeError('partitions must be a whole number between 1 and 65535');
+    }
+    this.prefetch = partitions
+      ? Math.max(PARTITION_PREFETCH_MIN, Math.ceil(prefetch / partitions))
+      : prefetch;
+    this.sources = partitions ? prioritised(name, partitions) : [[name, {}]];
   }
 
-  /** Subscribes until `use` ends. `receive` gets each delivery, and the errors that end the subscription. */
+  /** Subscribes until `use` ends. */
   subscribe(
-    receive: (item: ConsumeMessage | Error) => void,
-    use: (acknowledge: (delivery: ConsumeMessage) => void) => Promise<void>,
+    reporter: Reporter,
+    receive: Receiver,
+    use: (subscription: Subscription) => Promise<void>,
   ): Promise<void> {
     return this.connected(async (connection) => {
-      connection.on('close', (error) => receive(error ?? new Error('the connection was closed')));
-      let isOpen = true;
-      const consume = async (consumerArguments: object) => {
-        const channel = await connection.createChannel();
-        let isConsuming = false;
-        // Before the subscription is confirmed, the failed call reports the error.
-        channel.on('error', (error) => isConsuming && receive(error));
-        channel.on('close', () => {
-          isOpen &&= !isConsuming;
-        });
-        await channel.prefetch(this.prefetch);
-        await channel.consume(
-          this.name,
-          (item) => receive(item ?? new Error('RabbitMQ cancelled the consumer')),
-          { arguments: consumerArguments },
-        );
-        isConsuming = true;
-        return channel;
-      };
-      // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-      // which then overtakes the others.
-      const channel = await consume(this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {}).catch(
-        (error) => {
-          // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
-          if (error.code !== PRECONDITION_FAILED) throw error;
-          return consume({});
-        },
-      );
+      const onClose = (error?: Error) => receive(error ?? new Error('the connection was closed'));
+      connection.on('close', onClose);
+      let subscription: Subscription | undefined;
       try {
-        await use((delivery) => isOpen && channel.ack(delivery));
+        subscription = await within(
+          SETUP_MS + 1000 * (this.partitions ?? 0),
+          this.start(connection, reporter, receive),
+        );
+        await use(subscription);
       } finally {
-        // Flushes the last acknowledgement, which a connection close could overtake.
-        await within(5000, channel.close()).catch(() => {});
+        connection.off('close', onClose);
+        await subscription?.close();
       }
     });
+  }
+
+  private async start(
+    connection: ChannelModel,
+    reporter: Reporter,
+    receive: Receiver,
+  ): Promise<Subscription> {
+    const { name, partitions } = this;
+    if (partitions) await checkPartitions(connection, name, partitions, reporter);
+    const consume = async (common: object) => {
+      const subscription = new Subscription(await connection.createChannel(), this.prefetch);
+      await subscription.start(
+        this.sources.map(([queue, own]) => [queue, { ...common, ...own }]),
+        receive,
+      );
+      return subscription;
+    };
+    try {
+      // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+      // which then overtakes the others.
+      return await consume(this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {});
+    } catch (error) {
+      const { code } = error as { code?: number };
+      // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+      if (code === PRECONDITION_FAILED) return consume({});
+      if (code === NOT_FOUND && !partitions && (await exists(connection, `${name}.0`).catch(() => false))) {
+        throw new Error(`the queue ${name} does not exist, but ${name}.0 does: ${SET_PARTITIONS}`);
+      }
+      throw error;
+    }
   }
 
   /**
@@ -102,7 +127,7 @@ export class Queue {
     const copy = { ...properties, headers, expiration: undefined, userId: undefined, deliveryMode: 2 };
     const parking = `${this.name}.parked`;
     return this.connected(async (connection) => {
-      const channel = await connection.createConfirmChannel();
+      const channel = await within(SETUP_MS, connection.createConfirmChannel());
       const confirmed = new Promise<void>((resolve, reject) => {
         channel.on('error', reject);
         // An unroutable message is returned before it is confirmed.
@@ -132,12 +157,13 @@ export class Queue {
 
   /** Tries each broker, beginning with the one that worked last. */
   private async connect(options: object): Promise<ChannelModel> {
-    const urls = this.urls;
+    const { brokers } = this;
     let failure: unknown;
-    for (const [index, url] of urls.entries()) {
+    for (const [index, { address, servername, files }] of brokers.entries()) {
       try {
-        const connection = await connect(url, options);
-        this.urls = [...urls.slice(index), ...urls.slice(0, index)];
+        const tls = Object.fromEntries(files.map(([option, path]) => [option, readFileSync(path)]));
+        const connection = await connect(address, { ...options, ...tls, servername });
+        this.brokers = [...brokers.slice(index), ...brokers.slice(0, index)];
         return connection;
       } catch (error) {
         failure = error;

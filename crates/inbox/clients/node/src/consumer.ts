@@ -20,6 +20,7 @@ import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
 import { Runner } from './runner';
 import { Scheduler, type SchedulerOptions } from './scheduler';
+import { DeadlineError } from './session';
 import { Health, Status } from './status';
 
 export interface QueueOptions extends SchedulerOptions {
@@ -29,6 +30,8 @@ export interface QueueOptions extends SchedulerOptions {
   amqpUrl: string;
   /** Is kept up to date, for a readiness probe. */
   status?: Status;
+  /** The number that was given to `postrider queue declare --partitions`. It requires `retryForMs`. */
+  partitions?: number;
 }
 
 export interface ConsumeOptions extends Omit<ProcessorOptions, 'queue'>, QueueOptions {}
@@ -67,12 +70,16 @@ export async function consume<T>(
   handler: Handler<T>,
   options: AnyOptions<T> & QueueOptions,
 ): Promise<void> {
-  const { signal, workers = 1 } = options;
-  const queue = new Queue(options.amqpUrl, options.queue, new Scheduler(options).prefetch);
+  const { signal, workers = 1, batchSize = 1, partitions } = options;
+  if (partitions != null && options.retryForMs == null) {
+    throw new TypeError('partitions requires the option retryForMs');
+  }
+  const queue = new Queue(options.amqpUrl, options.queue, new Scheduler(options).prefetch, partitions);
   const inbox = asInbox(name);
-  const [database, pool] = open(options);
+  const [database, pool] = open(options, true);
   const runner = new Runner(inbox, database, options, workers);
   const { reporter } = runner;
+  const { watchdog } = runner.calls;
   const health = new Health(options.status ?? new Status(), reporter.metrics);
   reporter.health = health;
   /** How many subscriptions in a row have failed or ended without an acknowledgement. */
@@ -95,12 +102,18 @@ export async function consume<T>(
       }
       changed();
     };
-    await queue.subscribe(receive, async (acknowledge) => {
+    await queue.subscribe(reporter, receive, async (subscription) => {
       const finish = (jobs: Delivery[]) => {
-        for (const job of scheduler.giveBack(jobs)) {
-          acknowledge(job.delivery);
-          failures = 0;
-        }
+        const done = scheduler.giveBack(jobs);
+        subscription.acknowledge(done.map((job) => job.delivery));
+        if (done.length > 0) failures = 0;
+      };
+      // Closing the channel lets a standby take over while this process waits for its database connection.
+      watchdog.onStuck = (error) => {
+        if (ended) return;
+        health.set('database', error.message);
+        receive(error);
+        subscription.close();
       };
       if (!ended) health.clear('broker');
       health.clear('starting');
@@ -110,6 +123,8 @@ export async function consume<T>(
         if (signal?.aborted ? scheduler.running === 0 : ended && scheduler.jobs.size === 0) break;
         const taken = signal?.aborted ? Infinity : scheduler.take();
         if (typeof taken !== 'number') {
+          // A short batch needs more deliveries, and a redelivered message may crash the process again.
+          if (taken.length < batchSize || taken[0]?.message.redelivered) subscription.flush();
           runner
             .advanceInTurn(taken, handler, park)
             .finally(() => finish(taken))
@@ -119,6 +134,7 @@ export async function consume<T>(
             .finally(changed);
           continue;
         }
+        if (scheduler.running + 1 <= workers || signal?.aborted) subscription.flush();
         const timer = taken < Infinity ? setTimeout(changed, taken) : undefined;
         await new Promise<void>((resolve) => {
           wake = resolve;
@@ -126,6 +142,8 @@ export async function consume<T>(
         clearTimeout(timer);
       }
       signal?.removeEventListener('abort', changed);
+      watchdog.onStuck = undefined;
+      subscription.flush();
       await runner.abandon(scheduler.jobs);
     });
     throw ended;
@@ -137,13 +155,15 @@ export async function consume<T>(
       let problem: 'database' | 'broker' = 'database';
       try {
         await runner.attempt.check();
+        if (partitions) await runner.retries?.deferrals.adoptPartitions();
+        await runner.warnOfStranded();
         health.clear('database');
         problem = 'broker';
         await subscribe();
       } catch (error) {
         signal?.throwIfAborted();
         reporter.warn(`cannot consume from ${options.queue}, retrying: ${describeOutage(error)}`);
-        health.set(problem, describeOutage(error));
+        health.set(error instanceof DeadlineError ? 'database' : problem, describeOutage(error));
         await sleep(backoffMs(++failures, 5000), undefined, { signal });
       }
     }

@@ -1,8 +1,6 @@
 /** The interface through which the library reaches a driver or an ORM, and its implementation for pg. */
 
-import { Client, type ClientBase, DatabaseError, escapeLiteral, type QueryResult } from 'pg';
-import { describe } from './errors';
-import { within } from './retry';
+import { type Client, escapeLiteral, type QueryResult } from 'pg';
 
 /** Runs one statement with `$1` placeholders. A pg client has this shape. */
 export interface Queryable {
@@ -42,6 +40,11 @@ export function isConflict(error: unknown): boolean {
 /** Whether a function of the inbox, or its schema, does not exist. */
 export function isMissingInbox(error: unknown): boolean {
   return ['42883', '3F000'].includes(sqlstate(error));
+}
+
+/** Whether one of the library's statements has failed as it does on a standby. */
+export function isStandby(error: unknown): boolean {
+  return ['25006', '0A000', '55000'].includes(sqlstate(error));
 }
 
 /** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
@@ -86,72 +89,6 @@ export class Pipelined implements Queryable {
       ['begin', ...setup, query].join(';'),
     );
     return [results].flat().at(-1)?.rows ?? [];
-  }
-}
-
-/** Opens pg connections as they are needed, and keeps them. */
-export class Pool {
-  private readonly open = new Set<Client>();
-  private idle: Client[] = [];
-
-  constructor(
-    private readonly url: string,
-    private readonly statementTimeoutMs: number,
-  ) {}
-
-  readonly transaction: Database<ClientBase> = async (work) => {
-    const client = this.idle.pop() ?? (await this.connect());
-    try {
-      const sql = new Pipelined(client);
-      await work(client, sql);
-      await sql.commitAfter('');
-    } catch (error) {
-      // After a failover, the same address may lead to another server.
-      const suspect = error instanceof DatabaseError && !isConflict(error);
-      if (!suspect && (await client.query('rollback').catch(() => false))) {
-        this.idle.push(client);
-      } else {
-        // The idle connections have probably been lost too, and each would cost a try.
-        await Promise.all([client, ...this.idle.splice(0)].map((lost) => this.disconnect(lost)));
-      }
-      throw error;
-    }
-    this.idle.push(client);
-  };
-
-  /** Closes idle connections until at most `count` are open. */
-  trim(count: number): void {
-    for (const client of this.idle.splice(0, this.open.size - count)) this.disconnect(client);
-  }
-
-  async close(): Promise<void> {
-    this.idle = [];
-    await Promise.all([...this.open].map((client) => this.disconnect(client)));
-  }
-
-  private async connect(): Promise<Client> {
-    const client = new Client({
-      connectionString: this.url,
-      connectionTimeoutMillis: 10_000,
-      // Detects a server that no longer answers at all.
-      query_timeout: this.statementTimeoutMs && this.statementTimeoutMs + 30_000,
-      keepAlive: true,
-    });
-    this.open.add(client);
-    client.on('error', () => {}); // The next query reports a lost connection.
-    try {
-      await client.connect();
-    } catch (error) {
-      await this.disconnect(client);
-      // Hides the SQLSTATE, so that a refused login is never blamed on the message.
-      throw new Error(describe(error));
-    }
-    return client;
-  }
-
-  private async disconnect(client: Client): Promise<void> {
-    this.open.delete(client);
-    await within(5000, client.end()).catch(() => client.connection.stream.destroy());
   }
 }
 

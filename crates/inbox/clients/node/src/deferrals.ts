@@ -7,14 +7,14 @@ import { aggregateOf, type Claim, type Inbox, positionOf, storable, usableId } f
 import { Job, type Taken } from './job';
 import { decodeMessage } from './properties';
 import type { Kind, Result } from './result';
-import { asAscii, START, Store } from './store';
+import { asAscii, START, STRANDED, Store } from './store';
 
 /** A thousand years. PostgreSQL's timestamps would overflow long before `Infinity`. */
 const LONGEST_MS = 1000 * 365 * 86_400_000;
 
 const DEFER = `select postrider.inbox_defer($1::text, $2::text, decode($3::text, 'base64'),
   decode($4::text, 'base64'), $5::text::interval, $6::text, $7::text, $8::text, $9::text, $10::text,
-  $11::text::bigint)`;
+  $11::text::bigint) from set_config('postrider.may_hold', 'on', true)`;
 
 const TAKE = `select json_build_object('verdict', verdict, 'bookmark', bookmark, 'number', number::text,
     'attempt', attempt::text, 'source', source, 'id', message_id, 'aggregate', aggregate, 'seq', seq::text,
@@ -83,6 +83,17 @@ export class Deferrals<T> extends Store<T> {
     return { kind: state as Kind };
   }
 
+  stranded(): Promise<string> {
+    const call = this.calls.call([STRANDED, [this.inbox.consumer, this.queue]]);
+    return this.calls.fallbacks.optional('inbox_stranded', call);
+  }
+
+  /** Makes the messages that were deferred under the name of a partition belong to the queue itself. */
+  async adoptPartitions(): Promise<void> {
+    const values = [this.inbox.consumer, this.queue];
+    await this.calls.call(['select postrider.inbox_adopt_partitions($1::text, $2::text)::text', values]);
+  }
+
   protected start({ consumer, id, aggregate, source }: Claim, alone: boolean): Promise<string> {
     return this.calls.call([
       `${START} from postrider.inbox_start_in_order($1::text, $2::text, $3::text, ${alone}, $4::text)`,
@@ -103,13 +114,13 @@ export class Deferrals<T> extends Store<T> {
       ],
     ];
     const nameless = defer("the database's encoding cannot represent the id or aggregate", null, null);
-    return this.calls.callFirstRepresentable(defer(text), defer(asAscii(text)), nameless);
+    return this.calls.callWithContent(defer(text), defer(asAscii(text)), nameless);
   }
 
   /** Ends a retry. */
   private settle({ step }: Job, { number, attempt }: Taken, text: string): Promise<string> {
     const values = [number, attempt, this.retryFor, step.reason ?? null];
     const settle = (error: string): Statement => [SETTLE, [...values, error || null]];
-    return this.calls.callFirstRepresentable(settle(text), settle(asAscii(text)));
+    return this.calls.callWithContent(settle(text), settle(asAscii(text)));
   }
 }

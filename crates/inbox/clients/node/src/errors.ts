@@ -1,4 +1,5 @@
 import { inspect } from 'node:util';
+import { sqlstate } from './database';
 
 /** The message was not handled. Park or dead-letter it instead of acknowledging it. */
 export class RejectedError extends Error {
@@ -23,13 +24,30 @@ export class PoisonError extends RejectedError {
   override readonly reason = 'poison';
 }
 
+/** Returns what the application has thrown, or a substitute if examining it throws, as a getter or a proxy can. */
+export function readable(error: unknown): unknown {
+  try {
+    for (const examine of [describeFailure, typeOf, stackOf, sqlstate]) examine(error);
+    return error;
+  } catch {
+    return new Error('the thrown value cannot be read');
+  }
+}
+
+/** Removes the values of a statement from a text about its error. Drizzle puts them into the message. */
+export function withoutValues(text: string, error: unknown): string {
+  const { params } = Object(error);
+  return Array.isArray(params) ? text.replace(`\nparams: ${params}`, '') : text;
+}
+
 /** The text of any thrown value, without the NULs that PostgreSQL cannot store. */
 export function describe(error: unknown): string {
   // Drizzle's message is the query, and its cause is the database's error.
   const cause = error instanceof Error && error.cause instanceof Error ? error.cause.message : '';
   const own = (error instanceof Error && error.message) || error;
   const text = typeof own === 'string' && !own.includes(cause) ? `${own}: ${cause}` : own;
-  return (typeof text === 'string' ? text : inspect(text)).replaceAll('\0', ' ');
+  const complete = typeof text === 'string' ? text : inspect(text);
+  return [error, Object(error).cause].reduce<string>(withoutValues, complete).replaceAll('\0', ' ');
 }
 
 /** The class of a thrown value. pg names its errors `error`, and most subclasses keep the name `Error`. */
@@ -51,7 +69,7 @@ export function stackOf(error: unknown, depth = 0): string {
   if (!(error instanceof Error)) return describe(error);
   const causes = [error.cause, ...(error instanceof AggregateError ? error.errors.slice(0, 3) : [])];
   const stacks = causes.filter((it) => it !== undefined && depth < 5).map((it) => stackOf(it, depth + 1));
-  return [error.stack ?? describeFailure(error), ...stacks].join('\nCaused by: ');
+  return [withoutValues(error.stack ?? describeFailure(error), error), ...stacks].join('\nCaused by: ');
 }
 
 /** Replaces unpaired surrogates, as encoding to UTF-8 does. */

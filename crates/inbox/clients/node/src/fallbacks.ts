@@ -1,30 +1,42 @@
 /** Keeps a consumer working on the inbox of an earlier release. */
 
-import { sqlstate } from './database';
+import { type Statement, sqlstate } from './database';
 import type { Reporter } from './reporter';
 
 export class Fallbacks {
-  /** Whether `postrider.inbox_guard` is missing or cannot be used. */
-  avoidOneCall = false;
   /** Whether the inbox is too old for other isolation levels. */
   readCommitted = false;
-  private readonly warned = new Set<string>();
+  private lacksGuard = false;
+  private isReadOnlyByDefault = false;
 
-  constructor(private readonly reporter: Reporter) {}
+  constructor(
+    private readonly reporter: Reporter,
+    private readonly call: (statement: Statement) => Promise<string>,
+  ) {}
+
+  /** Whether `postrider.inbox_guard` is missing or cannot be used. */
+  get avoidOneCall(): boolean {
+    return this.lacksGuard || this.isReadOnlyByDefault;
+  }
 
   /** Returns whether a claim that has failed can succeed with another setup, and selects that. */
-  adapt(error: unknown, oneCall: boolean, readCommitted: boolean): boolean {
+  async adapt(error: unknown, oneCall: boolean, readCommitted: boolean): Promise<boolean> {
     if (sqlstate(error) === 'PR001' && !readCommitted) {
       this.readCommitted = true;
-      this.warnOnce(
+      this.reporter.warnOnce(
         'handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is too ' +
           'old: run `postrider init --inbox` and restart the consumer',
       );
       return true;
     }
-    // A function cannot override a role's default_transaction_read_only.
-    this.avoidOneCall = oneCall && (sqlstate(error) === '25006' || this.isMissing('inbox_guard', error));
-    return this.avoidOneCall;
+    if (oneCall && sqlstate(error) === '25006') {
+      // A function cannot override this setting. A standby causes the same error, but needs no fallback.
+      const setting = await this.call(["select current_setting('default_transaction_read_only')"]);
+      this.isReadOnlyByDefault = setting === 'on';
+      return this.isReadOnlyByDefault;
+    }
+    this.lacksGuard = oneCall && this.isMissing('inbox_guard', error);
+    return this.lacksGuard;
   }
 
   /** Returns the value of a call, or an empty text if the inbox does not have the function. */
@@ -34,12 +46,7 @@ export class Fallbacks {
 
   private isMissing(name: string, error: unknown): boolean {
     if (sqlstate(error) !== '42883') return false;
-    this.warnOnce(`postrider.${name} is missing: run \`postrider init --inbox\``);
+    this.reporter.warnOnce(`postrider.${name} is missing: run \`postrider init --inbox\``);
     return true;
-  }
-
-  private warnOnce(line: string): void {
-    if (!this.warned.has(line)) this.reporter.warn(line);
-    this.warned.add(line);
   }
 }

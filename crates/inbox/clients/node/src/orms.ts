@@ -2,8 +2,9 @@
 
 import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
+import { ignore, noteBorrowed } from './borrowing';
 import type { Database, Queryable } from './database';
-import { unexpected } from './errors';
+import { unexpected, withoutValues } from './errors';
 import { RETURNED, withClient } from './lending';
 
 interface PrismaTransaction {
@@ -22,13 +23,19 @@ const NO_TIMEOUT = 2 ** 31 - 1;
 
 const ENDED = 'the transaction has ended';
 
+/** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
+export const nestedAdapters = new WeakSet<object>();
+
 /** Runs handlers in Prisma's interactive transactions, without a time limit unless `timeout` sets one. */
 export function withPrisma<T extends PrismaTransaction>(
   client: { $transaction(work: (transaction: T) => Promise<void>, options: object): Promise<unknown> },
   { timeout = NO_TIMEOUT, maxWait = 10_000 } = {},
 ): Database<T> {
   if (typeof client?.$transaction !== 'function') throw unexpected('a PrismaClient', client);
-  return (work) => client.$transaction((tx) => work(tx, asQueryable(tx)), { timeout, maxWait });
+  const adapter: Database<T> = (work) =>
+    client.$transaction((tx) => work(tx, asQueryable(tx)), { timeout, maxWait });
+  if ('$queryRawUnsafe' in client && Object(client).$connect === undefined) nestedAdapters.add(adapter);
+  return adapter;
 }
 
 /** Runs handlers in Drizzle's transactions. The database must use a pool of connections. */
@@ -43,13 +50,19 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
   if (pool instanceof EventEmitter) {
     if (!('idleCount' in pool)) throw new TypeError('give Drizzle a Pool or a URL, not a single Client');
     // pg ends the process if a lost connection has no listener. The next query reports the error instead.
-    const ignore = () => {};
-    pool.on('error', ignore).on('acquire', (client) => client.off('error', ignore).on('error', ignore));
+    ignoreErrors(pool);
+    pool.off('acquire', ignoreErrors).on('acquire', ignoreErrors);
     if ('session' in primary) {
       return (work) => withoutLeak(primary, (view) => view.transaction((tx) => work(tx, asQueryable(tx))));
     }
   }
-  return (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
+  const adapter: Database<T> = (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
+  if ('rollback' in database) nestedAdapters.add(adapter);
+  return adapter;
+}
+
+function ignoreErrors(emitter: EventEmitter): void {
+  emitter.off('error', ignore).on('error', ignore);
 }
 
 /** Runs a transaction, and releases its connection if BEGIN fails. Drizzle does not release it in that case. */
@@ -59,6 +72,7 @@ async function withoutLeak<D extends object>(database: D, run: (view: D) => Prom
     const connect = async () => {
       const client = await (pool as Pool).connect();
       release = client.release;
+      noteBorrowed(pool as Pool, client); // The pool may come from another copy of pg.
       return client;
     };
     return Object.create(pool, { connect: { value: connect } });
@@ -93,14 +107,19 @@ export function asQueryable(transaction: Transaction): Queryable {
     };
   }
   if (!('execute' in transaction)) return transaction;
-  const { sql } = require('drizzle-orm');
   return {
     async query(text, values) {
-      const parts = text
-        .split(/\$(\d+)/)
-        .map((part, index) => (index % 2 ? sql.param(values[+part - 1]) : sql.raw(part)));
-      const result = await transaction.execute(sql.join(parts) as never);
-      return Array.isArray(result) ? { rows: result } : (result as { rows: unknown[] });
+      // Drizzle's `sql` would build this object, but bundlers fail on an import of a package that is not installed.
+      const statement = { getSQL: () => ({ toQuery: () => ({ sql: text, params: values }) }) };
+      try {
+        const result = await transaction.execute(statement as never);
+        return Array.isArray(result) ? { rows: result } : (result as { rows: unknown[] });
+      } catch (error) {
+        if (!(error instanceof Error && 'params' in error)) throw error;
+        // The values include payloads, which must not reach the application's log.
+        const [message, stack] = [error.message, error.stack].map((it) => withoutValues(it ?? '', error));
+        throw Object.assign(error, { message, stack, params: [] });
+      }
     },
   };
 }

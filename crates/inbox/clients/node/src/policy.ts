@@ -36,6 +36,7 @@ export class History {
   /** An attempt has lost its connection, and no outage has explained that. */
   lost = false;
   conflicts = 0;
+  holds = 0;
   outages = 0;
   earlySince?: number;
 
@@ -48,7 +49,7 @@ export abstract class Policy {
   /** Returns the step that follows the result of `last`, and updates the history. */
   next(last: Step, history: History, result: Result, now: number): Step {
     // The database works, so the next outage starts with a short pause.
-    if (['counted', 'early', 'conflict', 'full'].includes(result.kind)) history.outages = 0;
+    if (['counted', 'early', 'conflict', 'full', 'hold'].includes(result.kind)) history.outages = 0;
     switch (result.kind) {
       case 'process':
       case 'duplicate':
@@ -158,6 +159,8 @@ export class Deferring extends Policy {
         return { action: 'store', cause: result, reason: 'poison' };
       case 'interrupted':
         return { action: 'store', cause, reason };
+      case 'hold':
+        return { action: 'wait', pauseMs: doublingMs(++history.holds, 1000) };
       case 'full':
         return repeat(last, 1000, 'full');
       case 'handled':

@@ -3,12 +3,17 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
 import type { Handler } from './attempt';
-import { type Database, Pool } from './database';
+import { borrowing } from './borrowing';
+import type { Database } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { Job } from './job';
 import type { AttemptOptions, Deferring, Settings } from './options';
+import { nestedAdapters } from './orms';
+import { Pool } from './pool';
 import { Runner } from './runner';
+import type { Source } from './session';
+import { parseDatabaseUrl } from './urls';
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -23,14 +28,19 @@ export interface DatabaseOptions<T> extends AttemptOptions {
 export type AnyOptions<T> = Settings & { databaseUrl?: string; database?: Database<T> };
 
 /** Returns the source of transactions that the options name, and the library's pool, which may stay unused. */
-export function open<T>(options: AnyOptions<T>): [Database<T>, Pool] {
+export function open<T>(options: AnyOptions<T>, isConcurrent: boolean): [Source<T>, Pool] {
   const { database, databaseUrl } = options;
   if (!database === !databaseUrl) throw new TypeError('either databaseUrl or database is required');
   if (database && typeof database !== 'function') {
     throw unexpected('withPrisma(client), withDrizzle(db) or another Database', database);
   }
-  const pool = new Pool(databaseUrl ?? '', options.statementTimeoutMs ?? 30_000);
-  return [database ?? (pool.transaction as Database<T>), pool];
+  if (database && isConcurrent && nestedAdapters.has(database)) {
+    throw new TypeError(
+      "give the adapter the ORM's client, not a transaction: all messages would share its connection",
+    );
+  }
+  const pool = new Pool(databaseUrl ? parseDatabaseUrl(databaseUrl) : { hosts: [] });
+  return [database ? borrowing(database) : (pool.transaction as Source<T>), pool];
 }
 
 /**
@@ -54,7 +64,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     options: (Deferring<ProcessorOptions> | Deferring<DatabaseOptions<T>>) & { retryForMs: R },
   );
   constructor(inbox: Inbox | string, options: AnyOptions<T>) {
-    const [database, pool] = open(options);
+    const [database, pool] = open(options, options.retryForMs != null);
     [this.pool, this.signal] = [pool, options.signal];
     this.inbox = asInbox(inbox);
     this.runner = new Runner(this.inbox, database, options);
@@ -75,6 +85,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     return this.enqueue(async () => {
       const body: unknown = message.body;
       if (typeof body !== 'string' && !ArrayBuffer.isView(body)) throw unexpected('a Buffer as body', body);
+      await this.runner.warnOfStranded();
       for (;;) {
         await this.runner.advanceInTurn([job], handler);
         if (job.done) return job.verdict();
@@ -97,6 +108,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     if (this.retrying) return 0;
     this.retrying = true;
     try {
+      await this.runner.warnOfStranded();
       return await this.runner.retries.runDue(handler, this.signal);
     } finally {
       this.retrying = false;
@@ -105,7 +117,10 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   check(): Promise<void> {
-    return this.enqueue(() => this.runner.attempt.check());
+    return this.enqueue(async () => {
+      await this.runner.attempt.check();
+      await this.runner.warnOfStranded();
+    });
   }
 
   /** Closes the processor's own connections, which rolls back an open transaction. */

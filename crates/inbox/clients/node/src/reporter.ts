@@ -1,13 +1,12 @@
 /** Tells the application what happens: through the log, `onOutcome`, the metrics and the status. */
 
 import { isMissingInbox, sqlstate } from './database';
-import { describe, stackOf } from './errors';
+import { describe, readable, stackOf } from './errors';
 import { aggregateOf } from './inbox';
 import type { Job } from './job';
 import { type CounterName, Metrics } from './metrics';
 import type { AnyOutcome, Settings } from './options';
 import type { Kind } from './result';
-import { warn } from './retry';
 import type { Health } from './status';
 
 const FULL =
@@ -42,6 +41,7 @@ export class Reporter {
   health?: Health;
   /** The jobs that have each of these problems. */
   private readonly stuck = { parking: new Set<Job>(), full: new Set<Job>() };
+  private readonly warned = new Set<string>();
   private fullLoggedUntil = 0;
 
   constructor(
@@ -52,7 +52,12 @@ export class Reporter {
   }
 
   warn(line: string): void {
-    warn(this.options, line);
+    this.write('warn', line);
+  }
+
+  warnOnce(line: string): void {
+    if (!this.warned.has(line)) this.warn(line);
+    this.warned.add(line);
   }
 
   /** Reports the job's last result, and the step that the policy has chosen. */
@@ -61,11 +66,12 @@ export class Reporter {
     if (this.metrics) updateMetrics(job, this.metrics);
     const line = this.lineAbout(job);
     if (line) this.log(job, line);
-    try {
-      if (job.step.outcome) this.options.onOutcome?.(job.message, job.step.outcome, job.ms);
-    } catch (error) {
-      this.log(job, ['error', `onOutcome failed: ${describe(error)}`, error]);
-    }
+    const { outcome } = job.step;
+    if (!outcome) return;
+    callApplication(
+      () => this.options.onOutcome?.(job.message, outcome, job.ms),
+      (error) => this.log(job, ['error', `onOutcome failed: ${describe(error)}`, error]),
+    );
   }
 
   /** Any job can show that an outage has ended. The other problems last until their own jobs continue. */
@@ -131,14 +137,27 @@ export class Reporter {
 
   /** Logs a line about a message, followed by the stack of the error. */
   private log(job: Job, [level, text, error]: Line): void {
-    if (level === 'debug') {
-      this.options.logger?.debug?.(about(job, text));
-      return;
-    }
+    if (level === 'debug' && !this.options.logger?.debug) return;
+    this.write(level, `${about(job, text)}${error instanceof Error ? `\n${stackOf(error)}` : ''}`);
+  }
+
+  private write(level: Line[0], line: string): void {
     const { logger = console } = this.options;
-    const line = `${about(job, text)}${error instanceof Error ? `\n${stackOf(error)}` : ''}`;
-    if (level === 'error' && logger.error) logger.error(line);
-    else logger.warn(line);
+    callApplication(
+      () => (logger[level] ?? logger.warn).call(logger, line),
+      (error) => process.emitWarning(`the logger failed (${describe(error)}) to write: ${line}`),
+    );
+  }
+}
+
+/** Calls a callback without waiting for it. It may be asynchronous, and an unhandled rejection would end the process. */
+function callApplication(callback: () => unknown, onError: (error: unknown) => void): void {
+  const failed = (error: unknown) => onError(readable(error));
+  try {
+    const result = callback();
+    if (typeof Object(result).then === 'function') Promise.resolve(result).catch(failed);
+  } catch (error) {
+    failed(error);
   }
 }
 

@@ -26,6 +26,7 @@ export type Kind =
   | 'retrying' // This and the next two are the states of a deferred message.
   | 'blocked'
   | 'stopped'
+  | 'hold' // Nothing was stored, because the aggregate is catching up.
   | 'full' // The deferred messages are at their limit.
   | 'locked' // Another transaction has locked the aggregate.
   // The step `park` has ended.
@@ -61,6 +62,14 @@ export function asRejection({
   firstFailedAt = new Date(),
 }: Result): RejectedError {
   const isOwn = kind === 'poison' && error instanceof PoisonError && text === describe(error);
-  const rejection = isOwn ? error : new (REJECTIONS[kind] ?? RejectedError)(text, { cause: error });
+  // The handler's error may be frozen.
+  if (
+    isOwn &&
+    Reflect.set(error, 'attempts', attempts) &&
+    Reflect.set(error, 'firstFailedAt', firstFailedAt)
+  ) {
+    return error;
+  }
+  const rejection = new (REJECTIONS[kind] ?? RejectedError)(text, { cause: error });
   return Object.assign(rejection, { attempts, firstFailedAt });
 }

@@ -8,6 +8,7 @@ import type { Job } from './job';
 import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
 import type { Runner } from './runner';
+import { untraced } from './tracing';
 
 const POLL_MS = 1000;
 
@@ -17,7 +18,7 @@ export class Retries<T> {
 
   constructor(
     private readonly runner: Runner<T>,
-    private readonly deferrals: Deferrals<T>,
+    readonly deferrals: Deferrals<T>,
   ) {}
 
   /** Runs the retries that are due, one after another, and returns their number. `onTaken` precedes each. */
@@ -33,7 +34,7 @@ export class Retries<T> {
         return job;
       });
       if (result === 'idle') break;
-      if (result === 'slow') await this.runner.calls.heartbeat();
+      if (result === 'slow') await this.runner.calls.watchdog.beat();
       if (typeof result !== 'string') {
         await this.finish(result, handler, signal);
         count++;
@@ -59,7 +60,9 @@ export class Retries<T> {
     const work = async (_: unknown, worker: number) => {
       for (let waits = worker > 0; !signal.aborted; waits = true) {
         if (waits) await new Promise<void>((resolve) => idle.push(resolve));
-        await this.runDue(handler, signal, wakeOne);
+        await this.runDue(handler, signal, wakeOne).catch((error) =>
+          this.runner.reporter.warn(`a retry ended unexpectedly: ${describeOutage(error)}`),
+        );
         if (idle.length + 1 >= workers) onIdle();
         clearTimeout(timer);
         if (!signal.aborted) timer = setTimeout(wakeOne, Math.max(POLL_MS, backoffMs(this.failures, 5000)));
@@ -70,7 +73,7 @@ export class Retries<T> {
 
   private async take(alone: boolean): Promise<Job | string> {
     try {
-      const result = await this.deferrals.take(alone);
+      const result = await untraced(() => this.deferrals.take(alone));
       this.failures = 0;
       this.runner.reporter.health?.clear('polling');
       return result;

@@ -15,10 +15,6 @@ export interface RetryOptions {
   logger?: Logger;
 }
 
-export function warn({ logger = console }: RetryOptions, line: string): void {
-  logger.warn(line);
-}
-
 /** A pause that is 100 ms after the first failure. */
 export function doublingMs(failures: number, longestMs: number): number {
   return Math.min(longestMs, 100 * 2 ** (failures - 1));
@@ -30,6 +26,13 @@ export function jittered(ms: number): number {
 
 export function backoffMs(failures: number, longestMs: number): number {
   return jittered(doublingMs(failures, longestMs));
+}
+
+export function shuffled<T>(items: T[]): T[] {
+  return items
+    .map((item) => ({ item, key: Math.random() }))
+    .sort((a, b) => a.key - b.key)
+    .map(({ item }) => item);
 }
 
 /** Rejects if `work` takes longer than `ms`. The work itself is not cancelled. */

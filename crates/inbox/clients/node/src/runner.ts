@@ -2,7 +2,7 @@
 
 import { Attempt, type Handler } from './attempt';
 import { Calls } from './calls';
-import { type Database, isConflict, sqlstate } from './database';
+import { isConflict, sqlstate } from './database';
 import { Deferrals } from './deferrals';
 import { describe } from './errors';
 import { Gate } from './gate';
@@ -14,6 +14,7 @@ import { describeOutage, Reporter } from './reporter';
 import type { Result } from './result';
 import { Retries } from './retries';
 import { jittered } from './retry';
+import type { Source } from './session';
 import { Failures, type Store } from './store';
 
 const LOCK_TIMEOUT = '55P03';
@@ -31,8 +32,9 @@ export class Runner<T> {
   readonly retries?: Retries<T>;
   private readonly policy: Policy;
   private readonly store: Store<T>;
+  private checkedStranded = false;
 
-  constructor(inbox: Inbox, database: Database<T>, options: Settings, workers = 1) {
+  constructor(inbox: Inbox, source: Source<T>, options: Settings, workers = 1) {
     const { attempts = 8, earlyWaitMs = 5000, statementTimeoutMs = 30_000 } = options;
     const { retryForMs, queue = inbox.source ?? '' } = options;
     if (!(statementTimeoutMs >= 0 && statementTimeoutMs < 2.1e9)) {
@@ -42,7 +44,7 @@ export class Runner<T> {
       throw new TypeError('attempts must be at least 1, and times between 0 and 24 days');
     }
     this.reporter = new Reporter(inbox.consumer, options);
-    this.calls = new Calls(database, statementTimeoutMs, this.reporter);
+    this.calls = new Calls(source, statementTimeoutMs, this.reporter, options.signal);
     if (retryForMs == null) {
       const limit = Math.min(Math.ceil(attempts), 2 ** 31 - 1);
       this.policy = new Parking(limit, earlyWaitMs);
@@ -55,6 +57,19 @@ export class Runner<T> {
     }
     const concurrent = workers > 1 || this.retries !== undefined;
     this.attempt = new Attempt(inbox, this.calls, this.store, this.reporter, options, concurrent);
+  }
+
+  /** Warns once about deferred messages that this consumer would overtake or never retry. It never rejects. */
+  async warnOfStranded(): Promise<void> {
+    if (this.checkedStranded) return;
+    this.checkedStranded = true;
+    try {
+      const warning = await this.store.stranded();
+      if (warning) this.reporter.warn(warning);
+    } catch (error) {
+      // The next call tries again, unless the function is missing or forbidden.
+      this.checkedStranded = sqlstate(error).startsWith('42');
+    }
   }
 
   /** Waits until other handlers allow it, and then calls `advance`. */
@@ -71,16 +86,11 @@ export class Runner<T> {
   async advance<J extends Job>(jobs: J[], handler: Handler<T>, park?: Park<J>): Promise<void> {
     const job = jobs[0] as J;
     job.tried = true;
-    const unwatch = this.calls.watch();
-    try {
-      if (job.step.action === 'wait') {
-        for (const [reached, result] of await this.attempt.run(jobs, handler)) this.decide(reached, result);
-      }
-      if (job.step.action === 'store') this.decide(job, await this.store.save(job).catch(unsaved));
-      if (job.step.action === 'park') this.decide(job, await this.park(job, park).catch(unsaved));
-    } finally {
-      unwatch();
+    if (job.step.action === 'wait') {
+      for (const [reached, result] of await this.attempt.run(jobs, handler)) this.decide(reached, result);
     }
+    if (job.step.action === 'store') this.decide(job, await this.store.save(job).catch(unsaved));
+    if (job.step.action === 'park') this.decide(job, await this.park(job, park).catch(unsaved));
   }
 
   /** Asks the policy for the job's next step, and reports the result. */

@@ -13,8 +13,20 @@ export class Status {
   readonly detail: string = '';
 }
 
-/** The first of these that applies is reported. `polling` is a database error while looking for retries. */
-const PROBLEMS = ['stopped', 'database', 'polling', 'broker', 'parking', 'full', 'starting'] as const;
+/**
+ * The first of these that applies is reported. Two others are reported as `database`: `polling` is an error while
+ * looking for retries, and `silence` means that a running transaction or its heartbeats get no answer.
+ */
+const PROBLEMS = [
+  'stopped',
+  'database',
+  'polling',
+  'silence',
+  'broker',
+  'parking',
+  'full',
+  'starting',
+] as const;
 
 export type Problem = (typeof PROBLEMS)[number];
 
@@ -41,7 +53,7 @@ export class Health {
 
   private publish(): void {
     const first = PROBLEMS.find((problem) => this.problems.has(problem));
-    const reason = first === 'polling' ? 'database' : first;
+    const reason = first === 'polling' || first === 'silence' ? 'database' : first;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
     this.metrics?.setConnected(current.ready);

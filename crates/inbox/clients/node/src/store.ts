@@ -17,6 +17,8 @@ const RECORD_FAILURE = `select attempts || ' ' || extract(epoch from first_faile
 const SET_BASELINE =
   'select postrider.inbox_set_baseline($1::text, $2::text, $3::text, $4::text::bigint, $5::text)::text';
 
+export const STRANDED = 'select postrider.inbox_stranded($1::text, $2::text)';
+
 export abstract class Store<T> {
   /** Whether a claim must stay behind the deferred messages of its aggregate. */
   abstract readonly inOrder: boolean;
@@ -28,6 +30,9 @@ export abstract class Store<T> {
 
   /** Performs the step `store`, which also removes the note of the attempt. */
   abstract save(job: Job): Promise<Result>;
+
+  /** Returns a warning about deferred messages that this consumer will not retry, or an empty text. */
+  abstract stranded(): Promise<string>;
 
   /** Returns the verdict on a redelivery and its details, as `START` selects them. */
   protected abstract start(claim: Claim, alone: boolean): Promise<string>;
@@ -86,13 +91,17 @@ export class Failures<T> extends Store<T> {
     ];
     const text = job.step.cause?.text ?? '';
     try {
-      const counted = await this.calls.callFirstRepresentable(record(text), record(asAscii(text)));
+      const counted = await this.calls.callWithContent(record(text), record(asAscii(text)));
       job.noted = false;
       return counted ? { kind: 'counted', ...parseCount(...counted.split(' ')) } : { kind: 'handled' };
     } catch (error) {
       if (!isAboutTheMessage(error)) throw error;
       return { kind: 'invalid', text: describe(error), error, attempts: 1 };
     }
+  }
+
+  stranded(): Promise<string> {
+    return this.calls.call([STRANDED, [this.inbox.consumer, null]]);
   }
 
   protected start({ consumer, id, source }: Claim, alone: boolean): Promise<string> {

@@ -8,7 +8,7 @@ import { type Database, fetch, isMissingInbox, sqlstate } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { Job } from './job';
-import { asQueryable, type Transaction } from './orms';
+import { asQueryable, nestedAdapters, type Transaction } from './orms';
 import { Runner } from './runner';
 import { describeNested } from './values';
 
@@ -55,7 +55,13 @@ const RESET = `do $$ begin
     delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
     delete from postrider.inbox_usage;
   end if;
+  if to_regclass('postrider.inbox_turn') is not null then
+    delete from postrider.inbox_turn; delete from postrider.inbox_partitioned;
+  end if;
 end $$`;
+
+/** Concurrent deliveries on one connection take turns, because they would otherwise share a transaction. */
+const lastTurns = new WeakMap<object, Promise<void>>();
 
 /** Creates the outbox and the inbox, or brings them up to date. `client` is as for `emit`. */
 export async function install(client: Transaction): Promise<void> {
@@ -129,14 +135,19 @@ export async function deliver<T = ClientBase>(
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
   const runner = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
   const thrown: unknown[] = [];
-  await runner.advance([job], async (delivered, transaction) => {
+  const recording: Handler<T> = async (delivered, transaction) => {
     try {
       await handler(delivered, transaction);
     } catch (error) {
       thrown.push(error);
       throw error;
     }
-  });
+  };
+  const advance = () => runner.advance([job], recording);
+  const isShared = typeof database === 'function' ? nestedAdapters.has(database) : !('idleCount' in database);
+  const turn = lastTurns.get(database)?.then(advance, advance) ?? advance();
+  if (isShared) lastTurns.set(database, turn);
+  await turn;
   const { kind, error } = job.result;
   if (thrown.length > 0 && kind !== 'handled') throw thrown[0];
   if (job.done) return job.verdict() as Outcome;

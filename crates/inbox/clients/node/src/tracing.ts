@@ -5,9 +5,17 @@ import type { Delivered } from './inbox';
 import { api } from './telemetry';
 
 export function traceparent(): string | undefined {
-  const span = api?.trace.getActiveSpan()?.spanContext();
+  const span = api?.trace.getSpan(api.context.active())?.spanContext();
   if (!span || !api?.isSpanContextValid(span)) return undefined;
   return `00-${span.traceId}-${span.spanId}-${span.traceFlags.toString(16).padStart(2, '0')}`;
+}
+
+/** Keeps the instrumentation of pg or an ORM from recording the library's periodic statements. */
+export function untraced<R>(work: () => R): R {
+  if (!api) return work();
+  // This is the key of `suppressTracing` in @opentelemetry/core, which the application need not have.
+  const key = api.createContextKey('OpenTelemetry SDK Context Key SUPPRESS_TRACING');
+  return api.context.with(api.context.active().setValue(key, true), work);
 }
 
 /** Runs a handler in a span that is a child of the span that emitted the message, or else a root. */

@@ -3,6 +3,7 @@
 import { fetch, Pipelined, type Queryable, sqlstate } from './database';
 import { type Claim, declareClaims, type Outcome } from './inbox';
 import type { Job } from './job';
+import type { Session } from './session';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 // library's transaction, so they also reveal that a handler has replaced it.
@@ -22,6 +23,25 @@ const GONE = ['34000', '3B001', '25P01'];
 
 /** Leaves a transaction without a commit. */
 export const ROLLBACK = new Error('rolled back by the inbox');
+
+/**
+ * Overrides the role's defaults, locally so that a pooler can be used, and names the transaction. The server ends a
+ * short call whose client has gone silent, but a handler may be idle for any time.
+ */
+export function setup(
+  { number }: Session,
+  timeoutMs: number,
+  purpose: 'call' | 'handler',
+  readCommitted = true,
+): [string, string] {
+  return [
+    `set transaction ${readCommitted ? 'isolation level read committed ' : ''}read write`,
+    `select set_config('statement_timeout', '${timeoutMs}', true) as a,
+      set_config('lock_timeout', '0', true) as b,
+      set_config('idle_in_transaction_session_timeout', '${purpose === 'call' ? '20s' : '0'}', true) as c,
+      pg_advisory_xact_lock_shared(1886352244, ${number})::text as d`,
+  ];
+}
 
 /** A handler's error, and whether the library's transaction was still open, or ended by it, or lost. */
 export interface Failure {

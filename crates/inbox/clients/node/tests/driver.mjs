@@ -70,6 +70,8 @@ await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
   amqpUrl: env.AMQP_URL,
   prefetch: Number(env.PREFETCH) || undefined,
   retryForMs: Number(env.RETRY_FOR_MS) || undefined,
+  partitions: Number(env.PARTITIONS) || undefined,
+  statementTimeoutMs: Number(env.STATEMENT_TIMEOUT_MS) || undefined,
   status,
   workers: Number(env.WORKERS),
   batchSize: Number(env.BATCH_SIZE),

@@ -324,6 +324,9 @@ test('bad settings fail at once', async () => {
     { retryForMs: 0 },
     { retryForMs: '1' },
     { status: {} },
+    { partitions: 2 },
+    { partitions: 0, retryForMs: 1 },
+    { partitions: 1.5, retryForMs: 1 },
   ]) {
     await assert.rejects(consume('c', assert.fail, { ...good, ...bad }), TypeError);
   }

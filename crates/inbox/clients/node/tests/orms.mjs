@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { inspect } from 'node:util';
 import pg from 'pg';
 import { cancel, claim, emit, Processor, withDrizzle, withPrisma } from 'postrider';
 
@@ -13,6 +14,7 @@ after(() => pool.end());
 /**
  * @typedef {object} Orm
  * @property {import('postrider').Database<any>} database Its transactions are SERIALIZABLE.
+ * @property {(pool: pg.Pool) => import('postrider').Database<any>} onPool
  * @property {(tx: any, text: string) => Promise<any[]>} query
  */
 
@@ -25,20 +27,29 @@ async function prisma() {
   const adapter = new PrismaPg({ connectionString });
   const client = new PrismaClient({ adapter, transactionOptions: { isolationLevel: 'Serializable' } });
   after(() => client.$disconnect());
-  return { database: withPrisma(client.$extends({})), query: async (tx, text) => tx.$queryRawUnsafe(text) };
+  return {
+    database: withPrisma(client.$extends({})),
+    onPool: (own) => withPrisma(new PrismaClient({ adapter: new PrismaPg(own) }), { maxWait: 2000 }),
+    query: async (tx, text) => tx.$queryRawUnsafe(text),
+  };
 }
 
 /** @returns {Promise<Orm>} */
 async function drizzle() {
   const options = '-c default_transaction_isolation=serializable';
-  const db = (await import('drizzle-orm/node-postgres')).drizzle({
+  const orm = await import('drizzle-orm/node-postgres');
+  const db = orm.drizzle({
     connection: { connectionString, options },
   });
   after(() => db.$client.end());
-  return { database: withDrizzle(db), query: async (tx, text) => (await tx.execute(text)).rows };
+  return {
+    database: withDrizzle(db),
+    onPool: (own) => withDrizzle(orm.drizzle(own)),
+    query: async (tx, text) => (await tx.execute(text)).rows,
+  };
 }
 
-const { database, query } = await (process.env.ORM === 'prisma' ? prisma() : drizzle());
+const { database, onPool, query } = await (process.env.ORM === 'prisma' ? prisma() : drizzle());
 const options = { database, attempts: 2, logger: { warn() {} } };
 const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
 const counter = async () => Number((await pool.query('select counter from report')).rows[0].counter);
@@ -118,4 +129,28 @@ test('a wrong argument is named', async () => {
     assert.throws(() => withDrizzle(wrong), /expected the result of drizzle/);
   }
   assert.throws(() => new Processor('c', { database: pool }), /expected withPrisma/);
+});
+
+test('an adapter around a transaction is refused, because retries would share its connection', async () => {
+  await database(async (tx) => {
+    const nested = process.env.ORM === 'prisma' ? withPrisma(tx) : withDrizzle(tx);
+    assert.throws(() => new Processor('c', { database: nested, retryForMs: 1 }), /not a transaction/);
+  });
+});
+
+test('the error of a failed emit has no payload', async () => {
+  const event = { aggregateType: 'o', aggregateId: 1, eventType: 'placed', payload: 's3cret', id: 'no uuid' };
+  await assert.rejects(
+    database((tx) => emit(tx, event)),
+    (error) => !inspect(error, { depth: 9 }).includes('s3cret'),
+  );
+});
+
+test('a connection that does not answer BEGIN leaves the pool', async (t) => {
+  // Prisma's maxWait passes before the library's deadline, as it does with the defaults.
+  const small = new pg.Pool({ connectionString, max: 1 });
+  t.after(() => small.end());
+  const processor = new Processor('c', { ...options, statementTimeoutMs: 1000, database: onPool(small) });
+  small.once('acquire', (client) => client.connection.stream.pause());
+  assert.equal(await processor.process(message('silent'), async () => {}), 'process');
 });

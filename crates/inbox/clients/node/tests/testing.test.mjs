@@ -84,3 +84,17 @@ test('errors are thrown at once', async () => {
   await db.query('drop schema postrider cascade');
   await assert.rejects(deliver(db, 'worker', message, write), /call install/);
 });
+
+test('concurrent deliveries on one client do not share a transaction', async () => {
+  const fail = (m, client) => write(m, client).then(() => Promise.reject(new Error('down')));
+  const results = await Promise.allSettled(
+    [write, fail, write].map((handler, id) =>
+      deliver(db, 'worker', { id: `${id}`, body: Buffer.alloc(0) }, handler),
+    ),
+  );
+  assert.deepEqual(
+    results.map(({ value, reason }) => value ?? reason.message),
+    ['process', 'down', 'process'],
+  );
+  assert.equal(await effects(), 2);
+});

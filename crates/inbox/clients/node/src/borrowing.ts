@@ -1,0 +1,81 @@
+/** Finds the pg connection of an application's transaction, so that the library can end a wait on it. */
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { Client, Pool, type PoolClient } from 'pg';
+import type { Database } from './database';
+import { Pool as OwnPool } from './pool';
+import type { Session, Source } from './session';
+
+const current = new AsyncLocalStorage<Session>();
+/** The pg clients on which a transaction of the library is running. */
+const inUse = new WeakSet<object>();
+let isObserving = false;
+
+export function ignore(): void {}
+
+export function borrowing<T>(database: Database<T>): Source<T> {
+  if (!isObserving) observePools();
+  isObserving = true;
+  return (work, session) =>
+    current.run(session, database, async (transaction, sql) => {
+      if (inUse.has(sql)) throw new Error('the Database runs two transactions on one connection: use a pool');
+      if (sql instanceof Client) inUse.add(sql);
+      await work(transaction, sql).finally(() => inUse.delete(sql));
+    });
+}
+
+/**
+ * Wraps `Pool.connect` as instrumentation does, because an ORM such as Prisma exposes neither its pool nor the
+ * connection of a transaction. The wrapper passes all arguments and results on unchanged.
+ */
+function observePools(): void {
+  const { connect } = Pool.prototype;
+  Pool.prototype.connect = function (this: Pool, ...values: unknown[]) {
+    const result = Reflect.apply(connect, this, values);
+    if (current.getStore()?.hasBegun === false) {
+      result?.then((client: PoolClient) => noteBorrowed(this, client), ignore);
+    }
+    return result;
+  };
+}
+
+/** Attaches a connection to the session that is starting in this asynchronous context, if there is one. */
+export function noteBorrowed(pool: Pool, borrowed: PoolClient): void {
+  const [session, client] = [current.getStore(), borrowed as PoolClient & Client];
+  // pg-native has no socket.
+  if (!session || session.hasBegun || !client.connection?.stream) return;
+  const { release } = client;
+  session.attach({
+    client,
+    discard() {
+      // Each borrower gets a new function, so this leaves the connection alone if another one has it by now.
+      if (client.release === release) destroy(client);
+      discardIdle(pool);
+    },
+    spare: () => (pool.idleCount === 0 && pool.totalCount >= pool.options.max ? outside(pool) : undefined),
+  });
+}
+
+function destroy(client: Client): void {
+  // pg ends the process if a lost connection has no listener.
+  client.on('error', ignore);
+  client.end().catch(ignore);
+  client.connection.stream.destroy();
+}
+
+function discardIdle(pool: Pool): void {
+  for (let count = pool.idleCount - pool.waitingCount; count > 0; count--) {
+    pool.connect((_, client, release) => {
+      if (!client) return;
+      destroy(client as PoolClient & Client);
+      release(true);
+    });
+  }
+}
+
+/** Runs each transaction on a temporary connection with the settings of the pool. */
+function outside({ options }: Pool): Source<unknown> {
+  // The pool hides the password from enumeration.
+  const pool = new OwnPool({ hosts: [{ ...options, password: options.password }] });
+  return (work, session) => pool.transaction(work, session).finally(() => pool.close());
+}

@@ -1,0 +1,83 @@
+// The consumer that the traffic scenario runs for an adapter. Its argument is `prisma` or `drizzle`.
+
+import { consume, Status, withDrizzle, withPrisma } from 'postrider';
+
+const { env } = process;
+const workers = Number(env.WORKERS);
+const connection = {
+  connectionString: env.DATABASE_URL,
+  max: 2 * workers + 1,
+  connectionTimeoutMillis: 10_000,
+};
+
+/**
+ * @typedef {object} Orm
+ * @property {import('postrider').Database<any>} database
+ * @property {(tx: any) => (text: TemplateStringsArray, ...values: unknown[]) => Promise<unknown>} execute
+ */
+
+/** @returns {Promise<Orm>} */
+async function prisma() {
+  const { PrismaPg } = await import('@prisma/adapter-pg');
+  const { PrismaClient } = await import('@prisma/client');
+  const client = new PrismaClient({ adapter: new PrismaPg(connection) });
+  return {
+    database: withPrisma(client),
+    execute:
+      (tx) =>
+      (...template) =>
+        tx.$executeRaw(...template),
+  };
+}
+
+/** @returns {Promise<Orm>} */
+async function drizzle() {
+  const { sql } = await import('drizzle-orm');
+  const db = (await import('drizzle-orm/node-postgres')).drizzle({ connection });
+  return {
+    database: withDrizzle(db),
+    execute:
+      (tx) =>
+      (...template) =>
+        tx.execute(sql(...template)),
+  };
+}
+
+const { database, execute } = await (process.argv[2] === 'prisma' ? prisma() : drizzle());
+
+/** @type {import('postrider').Handler<unknown>} */
+async function handle({ id, type, headers, body, correlationId }, tx) {
+  await execute(
+    tx,
+  )`select handle(${id}, ${type}, ${headers.tenant ?? null}, ${body}, ${correlationId ?? null})`;
+}
+
+const status = new Status();
+let printed = '';
+setInterval(() => {
+  const line = status.ready ? 'status ready' : `status ${status.reason}: ${status.detail}`;
+  if (line !== printed) console.log(line);
+  printed = line;
+}, 50);
+
+const stop = new AbortController();
+process.on('SIGTERM', () => stop.abort());
+await consume({ consumer: 'report-worker', checkSequence: true }, handle, {
+  queue: env.QUEUE,
+  database,
+  amqpUrl: env.AMQP_URL,
+  prefetch: Number(env.PREFETCH) || undefined,
+  retryForMs: Number(env.RETRY_FOR_MS) || undefined,
+  partitions: Number(env.PARTITIONS) || undefined,
+  statementTimeoutMs: Number(env.STATEMENT_TIMEOUT_MS) || undefined,
+  status,
+  workers,
+  batchSize: Number(env.BATCH_SIZE),
+  batchWaitMs: Number(env.BATCH_WAIT_MS),
+  attempts: 3,
+  earlyWaitMs: Number(env.EARLY_WAIT_MS),
+  signal: stop.signal,
+  onOutcome: ({ id, type }, outcome) => type === 'placed' || console.log('outcome', id, outcome),
+});
+// When pg's pool retires an idle connection to a silent server, the socket stays open and keeps the process alive.
+process.stdout.write('driver stopped\n', () => process.exit());

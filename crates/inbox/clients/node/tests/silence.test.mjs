@@ -1,0 +1,115 @@
+// Connections that stop answering while their sessions keep their locks. Needs DATABASE_URL with the inbox.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import pg from 'pg';
+import { Processor } from 'postrider';
+
+const databaseUrl = process.env.DATABASE_URL;
+const message = { id: 'E-1', body: Buffer.alloc(0) };
+/** Longer than the deadline and two heartbeats. */
+const SLOW_SECONDS = 15;
+
+/** Keeps answers from reaching the client. */
+const silence = (/** @type {pg.Client} */ client) =>
+  client.connection.stream.removeAllListeners('data').pause();
+
+/** @type {(connect: () => Promise<pg.PoolClient>) => import('postrider').Database<pg.PoolClient>} */
+const transactions = (connect) => async (work) => {
+  const client = await connect();
+  try {
+    await client.query('begin');
+    await work(client, client);
+    await client.query('commit');
+  } catch (error) {
+    await client.query('rollback');
+    throw error;
+  } finally {
+    client.release();
+  }
+};
+
+/** @type {Record<string, (pool: pg.Pool) => object>} */
+const SOURCES = {
+  'own pool': () => ({ databaseUrl }),
+  'pg pool': (pool) => ({ database: transactions(() => pool.connect()) }),
+  // The library does not see a connection that is passed to a callback.
+  'other driver': (pool) => ({
+    database: transactions(() => new Promise((resolve) => pool.connect((_, client) => resolve(client)))),
+  }),
+};
+
+/**
+ * Adds a test whose processor allows a single attempt, so that it fails if an outage is counted.
+ * @type {(name: string, source: string, max: number, run: (processor: Processor, pool: pg.Pool) => Promise<void>) => void}
+ */
+function scenario(name, source, max, run) {
+  it(`${name} (${source} of ${max})`, async () => {
+    const clients = [];
+    const pool = new pg.Pool({ connectionString: databaseUrl, max, idleTimeoutMillis: 0 });
+    pool.on('error', () => {}).on('connect', (client) => clients.push(client.on('error', () => {})));
+    const options = {
+      ...SOURCES[source](pool),
+      attempts: 1,
+      statementTimeoutMs: 2000,
+      logger: { warn() {} },
+    };
+    const processor = new Processor(`${name} ${source} ${max}`, options);
+    // A paused socket does not keep the process alive.
+    const timer = setTimeout(() => assert.fail(`${name} (${source}) hangs`), 120_000);
+    try {
+      await run(processor, pool);
+    } finally {
+      clearTimeout(timer);
+      await processor.close();
+      for (const client of clients) client.connection.stream.destroy();
+    }
+  });
+}
+
+describe('deadlines', { concurrency: true }, () => {
+  for (const [source, max] of [
+    ['own pool', 3],
+    ['pg pool', 1],
+    ['other driver', 3],
+  ]) {
+    for (const place of ['a statement of the handler', 'the commit']) {
+      scenario(`silence during ${place} costs no attempt`, source, max, async (processor) => {
+        let calls = 0;
+        const outcome = await processor.process(message, async (_, client) => {
+          if (calls++ === 0) silence(client);
+          if (place !== 'the commit') await client.query('select 1');
+        });
+        assert.equal(calls, outcome === 'duplicate' ? 1 : 2);
+      });
+    }
+
+    scenario('a handler may raise its statement timeout', source, max, async (processor) => {
+      let calls = 0;
+      await processor.process(message, async (_, client) => {
+        assert.equal(++calls, 1);
+        await client.query('set local statement_timeout = 0');
+        await client.query('select pg_sleep($1)', [SLOW_SECONDS]);
+      });
+    });
+
+    scenario('a slow handler whose transaction is aborted has failed', source, max, async (processor) => {
+      let calls = 0;
+      const handler = async (_, client) => {
+        assert.equal(++calls, 1);
+        await client.query('select 1 / 0').finally(() => sleep(SLOW_SECONDS * 1000));
+      };
+      await assert.rejects(processor.process(message, handler), /division by zero/);
+    });
+  }
+
+  scenario('dead idle connections cost one deadline together', 'pg pool', 4, async (processor, pool) => {
+    for (const client of await Promise.all(Array.from({ length: 4 }, () => pool.connect()))) {
+      silence(client);
+      client.release();
+    }
+    await assert.rejects(processor.check(), /stopped answering/);
+    await processor.check();
+  });
+});
