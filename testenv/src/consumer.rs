@@ -29,7 +29,7 @@ use broker::{Broker, with_timeout};
 
 pub use crate::compat::consumer::*;
 pub use crate::delivery::{Delivery, Position, Properties, Value};
-pub use publish::{Message, publish};
+pub use publish::{Message, Publisher, publish};
 pub use queue::{Queue, QueueKind};
 
 /// How many deliveries the broker sends ahead of our acknowledgements.

@@ -1,4 +1,4 @@
-//! A TCP proxy that can reset, stall, throttle and refuse connections.
+//! A TCP proxy that can reset, stall, silence, throttle, redirect and refuse connections.
 //!
 //! The proxy has its own thread, so that a test that blocks does not stall it.
 
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::link::cut::Cut;
 use crate::link::frame::{Direction, Frame, Protocol};
-use crate::link::pump::{Flow, PendingCut, ProxyState, SharedCut, forward};
+use crate::link::pump::{Flow, PendingCut, ProxyState, SharedCut, Silence, forward};
 use crate::link::refusal::{Refusal, Rule};
 use crate::process::port::Port;
 
@@ -69,10 +69,9 @@ impl Link {
         let listener = StdListener::bind(("127.0.0.1", number)).context("listen for the link")?;
         listener.set_nonblocking(true).context("listen for the link")?;
         let (requests, inbox) = mpsc::unbounded_channel();
-        let (flow, flows) = watch::channel(Flow::default());
+        let (flow, flows) = watch::channel(Flow { target, ..Flow::default() });
         let (pending_cut, rule) = (SharedCut::default(), Rule::default());
         let state = ProxyState {
-            target,
             protocol,
             flow: flows,
             pending_cut: Arc::clone(&pending_cut),
@@ -141,6 +140,18 @@ impl Link {
     /// that has forgotten them.
     pub fn forget_idle(&self, idle: Duration) {
         self.flow.send_modify(|flow| flow.forgotten_before = Instant::now().checked_sub(idle));
+    }
+
+    /// Stops forwarding on the open connections for good, without telling their clients. New connections work.
+    ///
+    /// The server sees its side of each connection closed, unless `server_lingers` is set.
+    pub fn silence(&self, server_lingers: bool) {
+        self.flow.send_modify(|flow| flow.silence = Some(Silence { since: Instant::now(), server_lingers }));
+    }
+
+    /// Leads new connections to another port of 127.0.0.1, and keeps the existing ones.
+    pub fn redirect(&self, target: u16) {
+        self.flow.send_modify(|flow| flow.target = target);
     }
 
     /// Throttles each direction of each connection. `None` removes the limit.

@@ -23,29 +23,51 @@ pub struct Message {
 
 /// Publishes messages in order and waits for their confirms. A nack or a return is an error.
 pub async fn publish(url: &str, exchange: &str, routing_key: &str, messages: Vec<Message>) -> Result<()> {
-    let mut broker = Broker::open(url).await?;
-    broker
-        .request("select confirms", broker.channel.confirm_select(ConfirmSelectArguments::new(false)))
-        .await?;
-    let last = messages.len() as u64;
-    let route = BasicPublishArguments::new(exchange, routing_key).mandatory(true).finish();
-    for Message { properties, headers, body } in messages {
-        let properties = content_header(properties, headers)?;
-        broker.request("publish", broker.channel.basic_publish(properties, body, route.clone())).await?;
+    let mut publisher = Publisher::open(url).await?;
+    publisher.publish(exchange, routing_key, messages).await?;
+    publisher.broker.close().await
+}
+
+/// A connection for a test that publishes many times.
+pub struct Publisher {
+    broker: Broker,
+    published: u64,
+}
+
+impl Publisher {
+    /// Connects to the broker.
+    pub async fn open(url: &str) -> Result<Self> {
+        let broker = Broker::open(url).await?;
+        broker
+            .request("select confirms", broker.channel.confirm_select(ConfirmSelectArguments::new(false)))
+            .await?;
+        Ok(Self { broker, published: 0 })
     }
-    // Confirms can arrive out of order, so track each delivery tag.
-    let mut open: std::collections::BTreeSet<u64> = (1..=last).collect();
-    while !open.is_empty() {
-        let reply = timeout(LIMIT, broker.replies.recv()).await.context("wait for confirms in time")?;
-        match reply.context("wait for confirms on an open channel")? {
-            BrokerReply::Confirmed { tag, multiple: true } => open.retain(|open| *open > tag),
-            BrokerReply::Confirmed { tag, multiple: false } => _ = open.remove(&tag),
-            BrokerReply::Refused(why) => {
-                bail!("publish to exchange {exchange:?} with {routing_key:?}: {why}")
+
+    /// Like [`publish`], on this connection.
+    pub async fn publish(&mut self, exchange: &str, routing_key: &str, messages: Vec<Message>) -> Result<()> {
+        let broker = &mut self.broker;
+        let first = self.published + 1;
+        self.published += messages.len() as u64;
+        let route = BasicPublishArguments::new(exchange, routing_key).mandatory(true).finish();
+        for Message { properties, headers, body } in messages {
+            let properties = content_header(properties, headers)?;
+            broker.request("publish", broker.channel.basic_publish(properties, body, route.clone())).await?;
+        }
+        // Confirms can arrive out of order, so track each delivery tag.
+        let mut open: std::collections::BTreeSet<u64> = (first..=self.published).collect();
+        while !open.is_empty() {
+            let reply = timeout(LIMIT, broker.replies.recv()).await.context("wait for confirms in time")?;
+            match reply.context("wait for confirms on an open channel")? {
+                BrokerReply::Confirmed { tag, multiple: true } => open.retain(|open| *open > tag),
+                BrokerReply::Confirmed { tag, multiple: false } => _ = open.remove(&tag),
+                BrokerReply::Refused(why) => {
+                    bail!("publish to exchange {exchange:?} with {routing_key:?}: {why}")
+                }
             }
         }
+        Ok(())
     }
-    broker.close().await
 }
 
 fn content_header(sent: Properties, headers: Vec<(String, Value)>) -> Result<BasicProperties> {

@@ -42,6 +42,11 @@ impl Delay {
         Ok(Self { address, target, alive: Some(alive) })
     }
 
+    /// The port on 127.0.0.1.
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
     /// Rewrites a URL of the target so that clients connect through this proxy.
     pub fn through(&self, url: &str) -> String {
         url.replace(&format!(":{}", self.target), &format!(":{}", self.address.port()))

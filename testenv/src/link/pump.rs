@@ -19,20 +19,29 @@ const CHUNK_SIZE: usize = 64 * 1024;
 /// The state shared by all connections of a proxy.
 #[derive(Clone)]
 pub(crate) struct ProxyState {
-    pub(crate) target: u16,
     pub(crate) protocol: Protocol,
     pub(crate) flow: watch::Receiver<Flow>,
     pub(crate) pending_cut: SharedCut,
     pub(crate) rule: Rule,
 }
 
-/// The stall and throttle settings.
+/// The settings that a test can change while the proxy runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Flow {
+    /// The port that new connections lead to.
+    pub(crate) target: u16,
     pub(crate) stalled: bool,
+    pub(crate) silence: Option<Silence>,
     /// Connections whose client has sent nothing since this time are forgotten.
     pub(crate) forgotten_before: Option<Instant>,
     pub(crate) bytes_per_second: Option<u32>,
+}
+
+/// The connections that were open at `since` forward nothing any more.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Silence {
+    pub(crate) since: Instant,
+    pub(crate) server_lingers: bool,
 }
 
 pub(crate) type SharedCut = Arc<Mutex<Option<PendingCut>>>;
@@ -52,7 +61,8 @@ impl fmt::Debug for PendingCut {
 
 /// Forwards both directions until the peers close the connection or it is cut.
 pub(crate) async fn forward(mut client: TcpStream, state: ProxyState, mut cut_signal: watch::Receiver<()>) {
-    let Ok(mut server) = TcpStream::connect(("127.0.0.1", state.target)).await else {
+    let (opened, target) = (Instant::now(), state.flow.borrow().target);
+    let Ok(mut server) = TcpStream::connect(("127.0.0.1", target)).await else {
         reset(&client);
         return;
     };
@@ -61,6 +71,7 @@ pub(crate) async fn forward(mut client: TcpStream, state: ProxyState, mut cut_si
     let _ = server.set_nodelay(true);
     let tls_requests = PendingTlsRequests::default();
     let refusal = watch::Sender::new(None);
+    let mut silence = None;
     let cut = {
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
@@ -70,6 +81,10 @@ pub(crate) async fn forward(mut client: TcpStream, state: ProxyState, mut cut_si
             // Checked first, so that nothing is forwarded after a cut.
             biased;
             _ = cut_signal.changed() => true,
+            Some(begun) = silenced(state.flow.clone(), opened) => {
+                silence = Some(begun);
+                true
+            }
             ends = async { tokio::try_join!(up.run(from_client, to_server), down.run(from_server, to_client)) } => {
                 ends.is_err()
             }
@@ -79,6 +94,15 @@ pub(crate) async fn forward(mut client: TcpStream, state: ProxyState, mut cut_si
         reset(&client);
         reset(&server);
     }
+    if let Some(silence) = silence {
+        let _kept_open = silence.server_lingers.then_some(server);
+        let _ = cut_signal.changed().await;
+    }
+}
+
+/// Waits for a silence that applies to a connection that was opened at this time.
+async fn silenced(mut flow: watch::Receiver<Flow>, opened: Instant) -> Option<Silence> {
+    flow.wait_for(|flow| flow.silence.is_some_and(|silence| opened <= silence.since)).await.ok()?.silence
 }
 
 /// Makes closing the socket send a TCP reset.
