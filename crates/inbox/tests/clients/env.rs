@@ -5,10 +5,14 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use postrider_inbox::INBOX_SQL;
 use testenv::consumer::{Delivery, Message, Properties, Queue, QueueKind, Value, publish};
-use testenv::{LIMIT, Pair, PostgresOptions, RabbitMqOptions, Scope, Sql, Worker, eventually};
+use testenv::{Addresses, LIMIT, Pair, PostgresOptions, RabbitMqOptions, Scope, Sql, Worker, eventually};
 use tokio::sync::OnceCell;
 
 pub(crate) const PASSWORD: &str = "secret";
+
+/// The arguments of a queue that stays in order when one consumer takes over from another.
+pub(crate) const ORDERED: &[(&str, Value)] =
+    &[("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(i32::MAX))];
 
 /// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
 /// two times for the types `flaky` and `echo`. For `card` it fails while the card service is down, and for `disconnect`
@@ -68,7 +72,11 @@ impl TestEnv {
     }
 
     pub(crate) async fn on_servers(servers: &Pair, arguments: &[(&str, Value)]) -> Result<Self> {
-        let scope = servers.scope("clients").await?;
+        Self::at(servers.addresses(), arguments).await
+    }
+
+    pub(crate) async fn at(servers: Addresses, arguments: &[(&str, Value)]) -> Result<Self> {
+        let scope = Scope::create(servers, "clients").await?;
         Self::create(&scope.named("q"), scope, arguments).await
     }
 
@@ -91,6 +99,16 @@ impl TestEnv {
         let parking = Queue::declare(&url, &format!("{queue}.parked"), QueueKind::Classic, &[]).await?;
         let queue = Queue::declare(&url, queue, QueueKind::Quorum, arguments).await?;
         Ok(Self { scope, admin, queue, parking, role })
+    }
+
+    /// Declares `QUEUE.0`, `QUEUE.1` and so on. There is no exchange, so a test chooses each message's partition.
+    pub(crate) async fn declare_partitions(&self, count: u16) -> Result<Vec<Queue>> {
+        let mut partitions = Vec::new();
+        for number in 0..count {
+            let name = format!("{}.{number}", self.queue.name());
+            partitions.push(Queue::declare(self.queue.url(), &name, QueueKind::Quorum, ORDERED).await?);
+        }
+        Ok(partitions)
     }
 
     pub(crate) fn database_url(&self) -> String {
@@ -117,6 +135,10 @@ impl TestEnv {
         let query = query.replace("ROLE", &self.role);
         let row = self.admin.query_one(&format!("select coalesce(({query})::text, '')"), &[]).await;
         Ok(row.with_context(|| format!("run {query}"))?.get(0))
+    }
+
+    pub(crate) async fn number(&self, query: &str) -> Result<u32> {
+        self.text(query).await?.parse().with_context(|| format!("read the result of {query}"))
     }
 
     pub(crate) async fn wait_until(&self, query: &str) -> Result<()> {
@@ -235,7 +257,7 @@ pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
     (name.to_owned(), Value::Text(value.to_owned()))
 }
 
-async fn shared_scope(test: &str) -> Result<Scope> {
+pub(crate) async fn shared_scope(test: &str) -> Result<Scope> {
     static SERVERS: OnceCell<Pair> = OnceCell::const_new();
     if std::env::var_os(testenv::pair::SHARED).is_some() {
         return Scope::shared(test).await;

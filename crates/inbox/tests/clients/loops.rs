@@ -20,6 +20,7 @@
 //! It prints `outcome ID OUTCOME` for each attempt at a type other than `placed`, and `status ready` or
 //! `status REASON: DETAIL` when its status changes. With `METRICS_PORT`, it serves its metrics for Prometheus.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -28,9 +29,10 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::env::{PASSWORD, Program, TestEnv, typed};
-use crate::modes::Mode;
+use crate::modes::{Mode, Variant};
 use crate::project::{Language, Project};
 use crate::rust_driver::{DriverSettings, RustDriver};
+use crate::rust_log;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loop {
@@ -87,7 +89,7 @@ impl Subject {
         env: &TestEnv,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let Mode { workers, batch_size, prefetch, pooled, defers } = self.mode;
+        let Mode { workers, batch_size, prefetch, pooled, defers, .. } = self.mode;
         let port = env.scope.addresses().postgres_port;
         let pooler = if pooled { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
         let database = Link::start(pooler.as_ref().map_or(port, Pooler::port), Protocol::Postgres)?;
@@ -107,38 +109,34 @@ impl Subject {
             variable: None,
         };
         adjust(&mut settings);
-        Ok(Consumer { database, broker, driver: self.kind.start_driver(settings).await?, _pooler: pooler })
-    }
-}
-
-impl Loop {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
-
-    /// The loops that `CONFORMANCE_LOOP` lists, such as `python,go`, or all of them.
-    pub(crate) fn selected() -> Result<Vec<Self>> {
-        let Ok(names) = std::env::var("CONFORMANCE_LOOP") else { return Ok(Self::ALL.into()) };
-        names.split(',').map(Self::parse).collect()
+        Ok(Consumer { database, broker, driver: self.start_driver(settings).await?, _pooler: pooler })
     }
 
-    pub(crate) fn parse(name: &str) -> Result<Self> {
-        let found = Self::ALL.into_iter().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
-        found.with_context(|| format!("unknown loop {name:?}: choose from {:?}", Self::ALL))
-    }
-
-    async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
-        let (language, line) = match self {
-            Self::Python => (Language::Python, ".venv/bin/python driver.py"),
-            Self::Asyncio => (Language::Python, ".venv/bin/python driver.py asyncio"),
-            Self::TypeScript => (Language::TypeScript, "node driver.mjs"),
-            Self::Go => (Language::Go, "./driver"),
-            Self::Java => (
+    /// Builds the driver if necessary, and returns its command. A Rust driver has none.
+    pub(crate) async fn build(self) -> Result<Option<Command>> {
+        let (language, line) = match self.kind {
+            Loop::Python => (Language::Python, ".venv/bin/python driver.py"),
+            Loop::Asyncio => (Language::Python, ".venv/bin/python driver.py asyncio"),
+            Loop::TypeScript => (Language::TypeScript, "node driver.mjs"),
+            Loop::Go => (Language::Go, "./driver"),
+            Loop::Java => (
                 Language::Java,
                 r#"java -cp "driver:target/dependency/*${METRICS_PORT:+:telemetry/*}" postrider.Driver"#,
             ),
-            Self::Rust => return Ok(Driver::Task(RustDriver::start(settings))),
+            Loop::Rust => return Ok(None),
         };
-        let mut command = Project::of_library(language).await?.program(line);
+        Ok(Some(match self.mode.variant {
+            Variant::Plain => Project::of_library(language).await?.program(line),
+            Variant::Released => Project::of_release(language).await?.program(line),
+            Variant::Adapter(adapter) => adapter.driver().await?,
+        }))
+    }
+
+    async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
+        let Some(mut command) = self.build().await? else {
+            rust_log::restart();
+            return Ok(Driver::Task(RustDriver::start(settings)));
+        };
         command
             .envs(settings.variable)
             .env("QUEUE", settings.queue)
@@ -156,6 +154,22 @@ impl Loop {
             .env("BATCH_SIZE", settings.batch_size.to_string())
             .env("BATCH_WAIT_MS", settings.batch_wait.as_millis().to_string());
         Ok(Driver::Process(Program(Worker::start(command)?)))
+    }
+}
+
+impl Loop {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Python, Self::Asyncio, Self::TypeScript, Self::Go, Self::Java, Self::Rust];
+
+    /// The loops that `CONFORMANCE_LOOP` lists, such as `python,go`, or all of them.
+    pub(crate) fn selected() -> Result<Vec<Self>> {
+        let Ok(names) = std::env::var("CONFORMANCE_LOOP") else { return Ok(Self::ALL.into()) };
+        names.split(',').map(Self::parse).collect()
+    }
+
+    pub(crate) fn parse(name: &str) -> Result<Self> {
+        let found = Self::ALL.into_iter().find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
+        found.with_context(|| format!("unknown loop {name:?}: choose from {:?}", Self::ALL))
     }
 }
 
@@ -208,6 +222,23 @@ impl Consumer {
             Driver::Task(task) => task.output.lines(),
         };
         lines.into_iter().filter(|line| line.starts_with(prefix)).collect()
+    }
+
+    /// The library's warnings and errors. For a process, they are mixed with the driver's own lines.
+    pub(crate) fn log(&self) -> Vec<String> {
+        match &self.driver {
+            Driver::Process(program) => program.0.log(),
+            Driver::Task(_) => rust_log::lines(),
+        }
+    }
+
+    /// How many lines of the log contain `text`. Some loggers escape quotes, so backslashes are ignored.
+    pub(crate) fn count_logged(&self, text: &str) -> usize {
+        self.log().iter().filter(|line| line.replace('\\', "").contains(text)).count()
+    }
+
+    pub(crate) async fn wait_logged(&self, text: &str) -> Result<()> {
+        eventually(text, LIMIT, async || Ok((self.count_logged(text) > 0).then_some(()))).await
     }
 
     pub(crate) fn has_crashed(&mut self) -> Result<bool> {

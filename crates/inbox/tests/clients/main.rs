@@ -1,5 +1,6 @@
 //! Tests of the client libraries in `clients/`, on RabbitMQ 4.
 
+mod adapters;
 mod alerts;
 mod conformance;
 mod env;
@@ -10,4 +11,6 @@ mod modes;
 mod packages;
 mod project;
 mod rust_driver;
+mod rust_log;
 mod testing;
+mod traffic;

@@ -6,6 +6,19 @@
 
 use anyhow::{Result, bail};
 
+use crate::adapters::Adapter;
+
+/// Which of a loop's drivers runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Variant {
+    /// The library opens its own connections.
+    Plain,
+    /// The same, with the library of 0.4.0.
+    Released,
+    /// An ORM supplies the connections. This driver's handler only calls `handle`.
+    Adapter(Adapter),
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mode {
     pub(crate) workers: usize,
@@ -15,11 +28,18 @@ pub(crate) struct Mode {
     pub(crate) pooled: bool,
     /// Whether the loop has the option `retry_for`.
     pub(crate) defers: bool,
+    pub(crate) variant: Variant,
 }
 
 impl Mode {
-    pub(crate) const SINGLE: Self =
-        Self { workers: 1, batch_size: 1, prefetch: 1, pooled: false, defers: false };
+    pub(crate) const SINGLE: Self = Self {
+        workers: 1,
+        batch_size: 1,
+        prefetch: 1,
+        pooled: false,
+        defers: false,
+        variant: Variant::Plain,
+    };
     pub(crate) const WORKERS: Self = Self { workers: 8, prefetch: 32, ..Self::SINGLE };
     pub(crate) const BATCHES: Self = Self { workers: 2, batch_size: 10, prefetch: 32, ..Self::SINGLE };
 

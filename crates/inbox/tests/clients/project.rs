@@ -11,6 +11,8 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::task::spawn_blocking;
 
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
+/// The commit of version 0.4.0.
+const RELEASE: &str = "4fbec4a7";
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
 pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql");
@@ -73,7 +75,7 @@ impl Language {
 }
 
 /// The code blocks under one heading of the manual.
-#[derive(Debug, Default, Hash)]
+#[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct Example {
     /// The blocks whose introduction ends with a file name and a colon.
     files: Vec<(String, String)>,
@@ -114,6 +116,7 @@ impl Example {
 }
 
 /// A temporary folder with a copy of one library in `clients/` and the user's project in `project/`.
+#[derive(Clone)]
 pub(crate) struct Project {
     root: PathBuf,
     toolchain: Option<PathBuf>,
@@ -123,6 +126,26 @@ pub(crate) struct Project {
 impl Project {
     /// The project of the library's own example.
     pub(crate) async fn of_library(language: Language) -> Result<Self> {
+        static BUILT: [OnceCell<Project>; 5] = [const { OnceCell::const_new() }; 5];
+        let build = || Self::with_driver(Path::new(CRATE), language, language.names().0);
+        BUILT[language as usize].get_or_try_init(build).await.cloned()
+    }
+
+    /// The same project with the library, example and driver of 0.4.0, which come from the Git history.
+    pub(crate) async fn of_release(language: Language) -> Result<Self> {
+        static CHECKOUT: OnceCell<PathBuf> = OnceCell::const_new();
+        let unpack = async || {
+            let folder = Self::empty(None, "release").await?;
+            let script = format!(r#"git -C "$DOCS/.." archive {RELEASE} | tar -x"#);
+            run(folder.shell(&script)).await?;
+            anyhow::Ok(folder.root.join("project/crates/inbox"))
+        };
+        let origin = CHECKOUT.get_or_try_init(unpack).await?;
+        Self::with_driver(origin, language, &format!("release-{}", language.names().0)).await
+    }
+
+    /// `origin` is the folder of this crate in some checkout.
+    async fn with_driver(origin: &Path, language: Language, name: &str) -> Result<Self> {
         // The conformance driver goes into the project, so that it uses the installed package.
         let add_driver = match language {
             // Installing the linters later could change the packages under a driver that is starting.
@@ -142,9 +165,9 @@ impl Project {
             }
             Language::CSharp => "",
         };
-        let mut example = language.example("A consumer")?;
+        let mut example = Example::read(&origin.join(language.names().1).to_string_lossy(), "A consumer")?;
         example.build = format!("{}\n{add_driver}", example.build);
-        Self::build(language, language.names().0, example).await
+        Self::build_from(origin, language, name, example).await
     }
 
     /// An empty project, with the toolchain of `language` if that is not Rust.
@@ -161,9 +184,13 @@ impl Project {
 
     /// Builds the example, unless an earlier test has built it from the same sources.
     pub(crate) async fn build(language: Language, name: &str, example: Example) -> Result<Self> {
+        Self::build_from(Path::new(CRATE), language, name, example).await
+    }
+
+    async fn build_from(origin: &Path, language: Language, name: &str, example: Example) -> Result<Self> {
         let toolchain = language.toolchain().await?;
         let root = project_root(name);
-        let sources = sources(&Path::new("clients").join(language.names().0))?;
+        let sources = sources(origin, &Path::new("clients").join(language.names().0))?;
         let stamp = root.join(format!("built-{:x}", hash((&sources, &example))));
         let project = Self { root, toolchain, example };
         // A scenario that starts a second process must not wait for minutes behind the build of another project.
@@ -183,6 +210,18 @@ impl Project {
             fs::write(stamp, "")?;
         }
         Ok(project)
+    }
+
+    /// Builds another program in this project, unless an earlier test has. It becomes the project's example.
+    pub(crate) async fn extend(self, language: Language, example: Example) -> Result<Self> {
+        let stamp = self.root.join(format!("extended-{:x}", hash(&example)));
+        let _building = language.lock().await;
+        if !stamp.exists() {
+            self.add_files(&example)?;
+            run(self.shell(&example.build)).await?;
+            fs::write(stamp, "")?;
+        }
+        Ok(Self { example, ..self })
     }
 
     pub(crate) fn add_files(&self, example: &Example) -> Result<()> {
@@ -263,17 +302,17 @@ async fn remove(root: &Path) -> Result<()> {
     Ok(spawn_blocking(move || if root.exists() { fs::remove_dir_all(root) } else { Ok(()) }).await??)
 }
 
-/// The files below a folder of this crate, sorted, without build output.
-fn sources(folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
+/// The files below a folder of `origin`, sorted, without build output.
+fn sources(origin: &Path, folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut files = Vec::new();
-    for entry in fs::read_dir(Path::new(CRATE).join(folder))? {
+    for entry in fs::read_dir(origin.join(folder))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with('.') || BUILD_OUTPUT.contains(&name.as_str()) {
             continue;
         }
         if entry.file_type()?.is_dir() {
-            files.extend(sources(&folder.join(name))?);
+            files.extend(sources(origin, &folder.join(name))?);
         } else {
             files.push((folder.join(name), fs::read(entry.path())?));
         }

@@ -1,123 +1,219 @@
-//! Measures each consumer loop with its defaults, with workers and with batches, and prints a Markdown table.
+//! Measures the consumer loops, and prints Markdown tables.
 //!
-//! `cargo run --release -p postrider-inbox --example client_rates -- [--deferred] [LOOP]...`
+//! `cargo run --release -p postrider-inbox --example client_rates -- [PART]... [LOOP]...`
 //!
-//! With `--deferred`, it measures `retry_for` instead.
+//! | Part | Measurement |
+//! | --- | --- |
+//! | `--cost` | The CPU time for a message in Python and Go, compared with a handwritten consumer |
+//! | `--modes` | The rates with workers and with batches |
+//! | `--replicas` | The rates of one and four replicas of the first loop |
+//! | `--deferred` | The rate of retries and the peak memory, with few and with many deferred messages |
+//!
+//! The first three parts run by default. Every loop has `retry_for`, and every commit is flushed to disk. Variants
+//! that are compared alternate, so that a change of the machine's speed affects all of them.
 
 #![expect(dead_code, reason = "the modules are shared with the conformance tests")]
 
+mod adapters;
+mod cpu_time;
 mod env;
 mod loops;
 mod modes;
 mod project;
 mod rust_driver;
+mod rust_log;
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, bail};
 use env::{TestEnv, aggregate, typed};
+use futures_util::future::try_join_all;
 use loops::{Consumer, Driver, Loop, Subject};
 use modes::Mode;
+use project::{Language, Project, run};
 use rust_driver::DriverSettings;
-use testenv::consumer::Message;
+use testenv::consumer::{Message, Publisher};
+use testenv::relay::Usage;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions};
 
-const RETRY_FOR: Duration = Duration::from_secs(3600);
+const PLAIN: Mode = Mode { prefetch: 32, defers: true, ..Mode::SINGLE };
+const WORKERS: Mode = Mode { workers: 8, prefetch: 64, ..PLAIN };
+const BATCHES: Mode = Mode { batch_size: 16, ..PLAIN };
+const PARTITIONS: u16 = 16;
+const COST_ROUNDS: usize = 3;
+const REPLICA_ROUNDS: usize = 5;
+const HANDLER_CALLS: &str = "select last_value from handled_position_seq";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let (flags, names): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word == "--deferred");
+    let (parts, names): (Vec<_>, Vec<_>) = std::env::args().skip(1).partition(|word| word.starts_with("--"));
+    let parts =
+        if parts.is_empty() { ["--cost", "--modes", "--replicas"].map(str::to_owned).into() } else { parts };
     let chosen = names.iter().map(|name| Loop::parse(name)).collect::<Result<Vec<_>>>()?;
     let chosen = if chosen.is_empty() { Loop::ALL.into() } else { chosen };
-    let postgres = PostgresOptions { fsync: true, ..PostgresOptions::default() };
+    // Autovacuum would spend CPU time on the databases of earlier measurements.
+    let settings = vec![("autovacuum_naptime".to_owned(), "1h".to_owned())];
+    let postgres = PostgresOptions { fsync: true, settings, ..PostgresOptions::default() };
     let servers = Pair::start(postgres, RabbitMqOptions::current()?).await?;
-    if flags.is_empty() {
-        compare_modes(&servers, &chosen).await
-    } else {
-        compare_deferring(&servers, &chosen).await
+    for part in parts {
+        match part.as_str() {
+            "--cost" => compare_costs(&servers, &chosen).await?,
+            "--modes" => compare_modes(&servers, &chosen).await?,
+            "--replicas" => compare_replicas(&servers, chosen[0]).await?,
+            "--deferred" => compare_retries(&servers, &chosen).await?,
+            _ => bail!("unknown part {part}: choose from --cost, --modes, --replicas and --deferred"),
+        }
     }
+    Ok(())
+}
+
+async fn compare_costs(servers: &Pair, loops: &[Loop]) -> Result<()> {
+    let title = format!("CPU microseconds per message, as medians of {COST_ROUNDS} rounds");
+    print_head(&title, &["Consumer", "Client", "PostgreSQL", "Broker", "Total", "Ratio"]);
+    for &kind in loops {
+        let (language, build, line) = match kind {
+            Loop::Python => {
+                (Language::Python, "", r#".venv/bin/python "$CLIENTS/python/tests/handwritten.py""#)
+            }
+            Loop::Go => (
+                Language::Go,
+                r#"go build -C "$CLIENTS/go/internal/handwritten" -o "$PROJECT/handwritten""#,
+                "./handwritten",
+            ),
+            _ => continue,
+        };
+        let project = Project::of_library(language).await?;
+        run(project.shell(build)).await?;
+        let mut rounds = Vec::new();
+        for _ in 0..COST_ROUNDS {
+            rounds.push([
+                cost_of_handwritten(servers, &project, line, 2000).await?,
+                cost_of_loop(servers, Subject { kind, mode: PLAIN }, 2000).await?,
+                cost_of_loop(servers, Subject { kind, mode: BATCHES }, 4000).await?,
+            ]);
+        }
+        for (row, name) in ["handwritten", "`retry_for`", "batches of 16"].into_iter().enumerate() {
+            let total = |costs: [f64; 3]| costs.iter().sum::<f64>();
+            let [client, postgres, broker] =
+                [0, 1, 2].map(|column| median(rounds.iter().map(|round| round[row][column])));
+            let ratio = median(rounds.iter().map(|round| total(round[row]) / total(round[0])));
+            let total = median(rounds.iter().map(|round| total(round[row])));
+            println!(
+                "| {kind:?}, {name} | {client:.0} | {postgres:.0} | {broker:.0} | {total:.0} | {ratio:.2} |"
+            );
+        }
+    }
+    Ok(())
+}
+
+async fn cost_of_handwritten(
+    servers: &Pair,
+    project: &Project,
+    line: &str,
+    messages: u32,
+) -> Result<[f64; 3]> {
+    let env = with_backlog(servers, "placed", messages).await?;
+    env.execute("create table handwritten_inbox (message_id text primary key); grant all on handwritten_inbox to ROLE").await?;
+    let mut command = project.program(line);
+    command.env("QUEUE", env.queue.name());
+    let program = env.start_example(command, &env.database_url())?;
+    cost(servers, &env, program.0.pid(), messages).await
+}
+
+async fn cost_of_loop(servers: &Pair, subject: Subject, messages: u32) -> Result<[f64; 3]> {
+    let env = with_backlog(servers, "placed", messages).await?;
+    let consumer = start(&env, subject, 0).await?;
+    cost(servers, &env, pid(&consumer).context("the driver is a process")?, messages).await
+}
+
+/// Returns the CPU microseconds per message of the client, PostgreSQL and the broker. The first tenth is a warm-up.
+async fn cost(servers: &Pair, env: &TestEnv, client: u32, messages: u32) -> Result<[f64; 3]> {
+    let (postgres, broker) = servers.postgres.pid().zip(servers.rabbitmq.pid()).context("the servers run")?;
+    let read_after = async |calls: u32| {
+        env.wait_until(&format!("select ({HANDLER_CALLS}) >= {calls}")).await?;
+        anyhow::Ok((cpu_time::of_trees([client, postgres, broker])?, env.number(HANDLER_CALLS).await?))
+    };
+    let (before, first) = read_after(messages / 10).await?;
+    let (after, last) = read_after(messages).await?;
+    Ok([0, 1, 2].map(|at| after[at].saturating_sub(before[at]).as_secs_f64() * 1e6 / f64::from(last - first)))
 }
 
 async fn compare_modes(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    println!(
-        "| Loop | Defaults | 20 ms handler | 8 workers | Fast handler | Batches of 16, no wait | Batches of 100 \
-         | Batches, 4 workers |"
-    );
-    println!("| --- |{}", " ---: |".repeat(7));
-    let mode = |workers, batch_size, prefetch| Mode { workers, batch_size, prefetch, ..Mode::SINGLE };
-    for &subject in loops {
-        print!("| {subject:?} |");
-        let defaults = if subject == Loop::Rust { mode(8, 1, 64) } else { Mode::SINGLE };
-        for (kind, messages, mode, batch_wait_ms) in [
-            ("placed", 1500, defaults, 10),
-            ("sleep", 100, mode(1, 1, 200), 10),
-            ("sleep", 800, mode(8, 1, 200), 10),
-            ("placed", 3000, mode(1, 1, 200), 10),
-            ("placed", 6000, mode(1, 16, 32), 0),
-            ("placed", 10_000, mode(1, 100, 200), 10),
-            ("placed", 15_000, mode(4, 100, 800), 10),
-        ] {
-            let (subject, batch_wait) =
-                (Subject { kind: subject, mode }, Duration::from_millis(batch_wait_ms));
-            print!(" {} |", measure(servers, subject, kind, messages, batch_wait, None).await?);
-        }
-        println!();
-    }
-    Ok(())
-}
-
-async fn compare_deferring(servers: &Pair, loops: &[Loop]) -> Result<()> {
-    println!(
-        "| Loop | Defaults | Defaults with `retry_for` | The same prefetch without it | Retries, 1,000 deferred \
-         | Retries, 100,000 deferred | Peak RSS, MiB |"
-    );
-    println!("| --- |{}", " ---: |".repeat(6));
+    let columns =
+        ["Loop", "20 ms handler", "20 ms handler, 8 workers", "Fast handler", "Fast handler, batches of 16"];
+    print_head("Messages per second, in a single run", &columns);
     for &kind in loops {
-        let (workers, prefetch) = if kind == Loop::Rust { (8, 64) } else { (1, 32) };
-        let subject = |prefetch| Subject { kind, mode: Mode { workers, prefetch, ..Mode::SINGLE } };
-        let variants = [(0, None), (0, Some(RETRY_FOR)), (prefetch, None)];
-        let mut rates = [const { Vec::new() }; 3];
-        // The variants alternate, so that a change of the machine's speed affects all of them.
-        for _ in 0..3 {
-            for (rates, (prefetch, retry_for)) in rates.iter_mut().zip(variants) {
-                rates.push(
-                    measure(servers, subject(prefetch), "placed", 1500, Duration::ZERO, retry_for).await?,
-                );
-                rates.sort_unstable();
-            }
+        let mut rates = Vec::new();
+        for (handler, messages, mode) in [
+            ("sleep", 50, PLAIN),
+            ("sleep", 500, WORKERS),
+            ("placed", 1500, PLAIN),
+            ("placed", 4000, BATCHES),
+        ] {
+            let env = with_backlog(servers, handler, messages).await?;
+            let _consumer = start(&env, Subject { kind, mode }, 0).await?;
+            rates.push(format!("{:.0}", rate(&env, messages / 5, messages).await?));
         }
-        let [defaults, deferring, plain] = rates.map(|rates| rates[1]);
-        let (few, few_memory) = measure_retries(servers, subject(0), 1000).await?;
-        let (many, many_memory) = measure_retries(servers, subject(0), 100_000).await?;
-        let memory =
-            few_memory.zip(many_memory).map(|(few, many)| format!("{few} / {many}")).unwrap_or_default();
-        println!("| {kind:?} | {defaults} | {deferring} | {plain} | {few} | {many} | {memory} |");
+        println!("| {kind:?} | {} |", rates.join(" | "));
     }
     Ok(())
 }
 
-/// Returns the messages per second with which a backlog is handled.
-async fn measure(
-    servers: &Pair,
-    subject: Subject,
-    kind: &str,
-    messages: usize,
-    batch_wait: Duration,
-    retry_for: Option<Duration>,
-) -> Result<u32> {
-    let env = TestEnv::on_servers(servers, &[]).await?;
-    env.send((0..messages).map(|id| Message {
-        body: b"20".to_vec(),
-        headers: aggregate(&(id % 1000).to_string()),
-        ..typed(&id.to_string(), kind)
-    }))
-    .await?;
-    let _consumer = start(&env, subject, batch_wait, retry_for).await?;
-    rate(&env, messages).await
+async fn compare_replicas(servers: &Pair, kind: Loop) -> Result<()> {
+    let mut rounds = Vec::new();
+    for _ in 0..REPLICA_ROUNDS {
+        rounds.push((rate_of_replicas(servers, kind, 1).await?, rate_of_replicas(servers, kind, 4).await?));
+    }
+    let title = format!(
+        "Messages per second with a 20 ms handler and {PARTITIONS} partitions, as medians of {REPLICA_ROUNDS} rounds"
+    );
+    print_head(&title, &["Loop", "One replica", "Four replicas", "Ratio", "Ratio in each round"]);
+    let (one, four) =
+        (median(rounds.iter().map(|round| round.0)), median(rounds.iter().map(|round| round.1)));
+    let ratios = rounds.iter().map(|(one, four)| four / one);
+    let each: Vec<_> = ratios.clone().map(|ratio| format!("{ratio:.1}")).collect();
+    println!("| {kind:?} | {one:.0} | {four:.0} | {:.2} | {} |", median(ratios), each.join(", "));
+    Ok(())
 }
 
-/// Returns the retries per second for the first 1,000 of `deferred` due messages, and the loop's peak memory.
-async fn measure_retries(servers: &Pair, subject: Subject, deferred: usize) -> Result<(u32, Option<u64>)> {
+/// Every partition gets the same backlog, so the replica with the most partitions decides the rate.
+async fn rate_of_replicas(servers: &Pair, kind: Loop, count: u32) -> Result<f64> {
+    let env = TestEnv::on_servers(servers, &[]).await?;
+    let partitions = env.declare_partitions(PARTITIONS).await?;
+    let replicas =
+        try_join_all((0..count).map(|_| start(&env, Subject { kind, mode: PLAIN }, PARTITIONS))).await?;
+    try_join_all(replicas.iter().map(|replica| replica.wait_status("ready"))).await?;
+    // The handlers wait for this lock, so that all replicas begin at the same moment.
+    let blocker = env.block_handler().await?;
+    let mut publisher = Publisher::open(env.queue.url()).await?;
+    let (each, mut sent) = (5 * count, 0);
+    for partition in &partitions {
+        publisher
+            .publish("", partition.name(), (sent..sent + each).map(|id| numbered(id, "sleep")).collect())
+            .await?;
+        sent += each;
+    }
+    blocker.batch_execute("commit").await?;
+    rate(&env, 0, sent).await
+}
+
+async fn compare_retries(servers: &Pair, loops: &[Loop]) -> Result<()> {
+    print_head(
+        "Retries per second, in a single run",
+        &["Loop", "1,000 deferred", "100,000 deferred", "Peak memory with each, MiB"],
+    );
+    for &kind in loops {
+        let (few, few_memory) = measure_retries(servers, kind, 1000).await?;
+        let (many, many_memory) = measure_retries(servers, kind, 100_000).await?;
+        let memory =
+            few_memory.zip(many_memory).map(|(few, many)| format!("{few}, {many}")).unwrap_or_default();
+        println!("| {kind:?} | {few:.0} | {many:.0} | {memory} |");
+    }
+    Ok(())
+}
+
+/// Returns the retries per second for the first 1,000 of `deferred` due messages, and the loop's peak memory in MiB.
+async fn measure_retries(servers: &Pair, kind: Loop, deferred: usize) -> Result<(f64, Option<u64>)> {
     let env = TestEnv::on_servers(servers, &[]).await?;
     env.execute(&format!(
         r#"insert into postrider.inbox_deferred (consumer, queue, source, message_id, key, rank, state, due_at, bytes,
@@ -129,35 +225,52 @@ async fn measure_retries(servers: &Pair, subject: Subject, deferred: usize) -> R
         env.queue.name()
     ))
     .await?;
-    let consumer = start(&env, subject, Duration::ZERO, Some(RETRY_FOR)).await?;
-    Ok((rate(&env, 1000).await?, peak_memory(&consumer)))
+    let consumer = start(&env, Subject { kind, mode: PLAIN }, 0).await?;
+    let rate = rate(&env, 200, 1000).await?;
+    Ok((rate, pid(&consumer).map(Usage::of).transpose()?.map(|usage| usage.peak_rss_bytes >> 20)))
 }
 
-async fn start(
-    env: &TestEnv,
-    subject: Subject,
-    batch_wait: Duration,
-    retry_for: Option<Duration>,
-) -> Result<Consumer> {
+async fn with_backlog(servers: &Pair, kind: &str, messages: u32) -> Result<TestEnv> {
+    let env = TestEnv::on_servers(servers, &[]).await?;
+    env.send((0..messages).map(|id| numbered(id, kind))).await?;
+    Ok(env)
+}
+
+/// The body is the number of milliseconds that a message of the type `sleep` takes.
+fn numbered(id: u32, kind: &str) -> Message {
+    Message {
+        body: b"20".to_vec(),
+        headers: aggregate(&(id % 1000).to_string()),
+        ..typed(&id.to_string(), kind)
+    }
+}
+
+async fn start(env: &TestEnv, subject: Subject, partitions: u16) -> Result<Consumer> {
     let adjust = |settings: &mut DriverSettings| {
         // The direct URLs bypass the links that inject faults.
         (settings.database_url, settings.amqp_url) = (env.database_url(), env.scope.amqp_url());
-        (settings.batch_wait, settings.retry_for) = (batch_wait, retry_for);
+        (settings.batch_wait, settings.partitions) = (Duration::ZERO, partitions);
     };
     subject.start_with(env, adjust).await
 }
 
-/// Waits for this many calls of the handler and returns their rate. The first fifth is a warm-up.
-async fn rate(env: &TestEnv, messages: usize) -> Result<u32> {
-    env.wait_until(&format!("select last_value >= {messages} from handled_position_seq")).await?;
-    let rate = "round(count(*) / extract(epoch from max(at) - min(at)))";
-    Ok(env.text(&format!("select {rate} from handled where position > {messages} / 5")).await?.parse()?)
+/// Waits for this many calls of the handler, and returns the rate of those after the warm-up.
+async fn rate(env: &TestEnv, warm_up: u32, messages: u32) -> Result<f64> {
+    env.wait_until(&format!("select ({HANDLER_CALLS}) >= {messages}")).await?;
+    let rate = "(count(*) - 1) / extract(epoch from max(at) - min(at))";
+    Ok(env.text(&format!("select {rate} from handled where position > {warm_up}")).await?.parse()?)
 }
 
-/// The peak resident memory of a driver that is a process, in MiB.
-fn peak_memory(consumer: &Consumer) -> Option<u64> {
-    let Driver::Process(program) = &consumer.driver else { return None };
-    let status = std::fs::read_to_string(format!("/proc/{}/status", program.0.pid())).ok()?;
-    let kibibytes: u64 = status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse().ok()?;
-    Some(kibibytes / 1024)
+fn pid(consumer: &Consumer) -> Option<u32> {
+    if let Driver::Process(program) = &consumer.driver { Some(program.0.pid()) } else { None }
+}
+
+fn median(values: impl Iterator<Item = f64>) -> f64 {
+    let mut values: Vec<_> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+fn print_head(title: &str, columns: &[&str]) {
+    println!("\n{title}:\n\n| {} |\n| --- |{}", columns.join(" | "), " ---: |".repeat(columns.len() - 1));
 }

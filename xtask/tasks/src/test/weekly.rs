@@ -26,6 +26,12 @@ const WEEKLY: &[&str] = &[
     // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
     "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
+    // These tests take every consumer loop and adapter through all faults under traffic. CI spreads the faults over the loops.
+    "inbox/clients conformance::catching_up::every_",
+    // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
+    "inbox/clients conformance::replicas::a_cluster",
+    // This test builds three more libraries of 0.4.0. CI runs the Python library of that release.
+    "inbox/clients conformance::released::other_",
     // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
     // with two frameworks.
     "inbox/clients conformance::orms::database_sql",

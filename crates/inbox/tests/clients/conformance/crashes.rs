@@ -1,9 +1,8 @@
 //! Consumers that are killed or stopped in the middle of their work.
 
 use anyhow::Result;
-use testenv::consumer::Value;
 
-use crate::env::{TestEnv, message};
+use crate::env::{ORDERED, TestEnv, message};
 use crate::loops::Subject;
 
 pub(super) async fn kills_before_and_after_the_commit_leave_one_effect(subject: Subject) -> Result<()> {
@@ -44,11 +43,7 @@ pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Res
 
 /// A standby process takes over twice, each time while the active one holds prefetched messages.
 pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
-    let env = TestEnv::with_queue(&[
-        ("x-single-active-consumer", Value::Bool(true)),
-        ("x-delivery-limit", Value::Int(i32::MAX)),
-    ])
-    .await?;
+    let env = TestEnv::with_queue(ORDERED).await?;
     env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
     let start = async || subject.start_with(&env, |settings| settings.prefetch = 8).await;
     let ids: Vec<_> = (1..=80).map(|number: u32| number.to_string()).collect();

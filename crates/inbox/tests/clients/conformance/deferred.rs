@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use testenv::consumer::{Message, Properties, Value, publish};
+use testenv::consumer::{Message, Properties, Queue, QueueKind, Value, publish};
 use testenv::{LIMIT, eventually};
 
 use super::round_trips;
@@ -43,7 +43,7 @@ fn numbered(mut message: Message, seq: i64) -> Message {
 }
 
 /// Twenty orders have three events each. The first event of an even order needs the card service, which is down.
-async fn check_outage(subject: Subject) -> Result<()> {
+pub(super) async fn check_outage(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let events = |step: i64| {
         (0..20).map(move |order| {
@@ -236,6 +236,34 @@ pub(super) async fn a_failure_in_a_batch_keeps_its_predecessors_first(subject: S
     tokio::try_join!(check(true), check(false)).map(drop)
 }
 
+/// Nobody retries a deferred message after the application has dropped `retry_for` or renamed its queue.
+pub(super) async fn stranded_messages_are_reported_at_the_start(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let consumer = start(subject, &env).await?;
+    env.send([typed("E-1", "fail")]).await?;
+    wait_stored(&env, "E-1 retrying failed").await?;
+    consumer.stop().await?;
+
+    let renamed = Queue::declare(env.queue.url(), &env.scope.named("new"), QueueKind::Quorum, &[]).await?;
+    for (subject, queue, argument) in [
+        (subject.parking(), &env.queue, "null".to_owned()),
+        (subject.deferring(), &renamed, format!("'{}'", renamed.name())),
+    ] {
+        let warning =
+            env.text(&format!("select postrider.inbox_stranded('report-worker', {argument})")).await?;
+        assert!(!warning.is_empty());
+        let consumer = subject.start_with(&env, |it| queue.name().clone_into(&mut it.queue)).await?;
+        consumer.wait_logged(&warning).await?;
+        // The loop works nevertheless, and does not repeat the warning when it reconnects.
+        consumer.wait_status("ready").await?;
+        consumer.broker.cut().await?;
+        publish(queue.url(), "", queue.name(), vec![of("other", queue.name(), "good")]).await?;
+        consumer.wait_line(&format!("outcome {} process", queue.name())).await?;
+        assert_eq!(consumer.count_logged(&warning), 1, "{subject:?}");
+    }
+    Ok(())
+}
+
 pub(super) async fn deferred_messages_are_limited(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     env.execute(
@@ -257,7 +285,7 @@ pub(super) async fn deferred_messages_survive_crashes_and_frozen_processes(subje
 }
 
 /// A message that ends the process is stopped, both when it is delivered and when it is retried.
-async fn check_crashes(subject: Subject) -> Result<()> {
+pub(super) async fn check_crashes(subject: Subject) -> Result<()> {
     const EXPECTED: &str = "E-1 stopped crashed, E-2 blocked";
     let env = TestEnv::new().await?;
     env.send([typed("E-1", "crash"), message("E-2")]).await?;

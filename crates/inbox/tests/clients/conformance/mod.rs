@@ -1,12 +1,17 @@
 //! The behaviour that every consumer loop must have. Each scenario is written once and takes the loop to test.
 
+mod acknowledgements;
+mod catching_up;
 mod crashes;
 mod deferred;
 mod failures;
 mod handlers;
-mod orms;
+pub(crate) mod orms;
 mod outages;
+mod partitions;
 mod private_ca;
+mod released;
+mod replicas;
 mod round_trips;
 mod sessions;
 mod status;
@@ -73,6 +78,11 @@ side_by_side! {
     deferred::deferred_messages_are_limited,
     deferred::deferred_messages_survive_crashes_and_frozen_processes,
     deferred::a_failure_in_a_batch_keeps_its_predecessors_first,
+    deferred::stranded_messages_are_reported_at_the_start,
+    acknowledgements::acknowledgements_are_grouped_but_never_early_or_held,
+    partitions::a_wrong_number_of_partitions_is_refused,
+    partitions::deferred_messages_survive_changes_of_the_partitions,
+    replicas::replicas_share_the_partitions_and_keep_the_order,
     status::the_status_says_why_a_loop_is_not_consuming,
     outages::a_database_outage_or_a_missing_inbox_costs_no_delivery,
     outages::a_missing_parking_queue_costs_no_delivery,
@@ -95,10 +105,15 @@ side_by_side! {
     workers::aggregates_run_concurrently_and_batches_share_a_transaction,
 }
 
-/// Runs a scenario for every loop at once, and names all loops that fail.
+/// Runs a scenario for every loop at once.
 async fn side_by_side(scenario: &str, run: impl AsyncFn(Subject) -> Result<()>) -> Result<()> {
     let subjects =
         Loop::selected()?.into_iter().map(|kind| Subject::new(kind, scenario)).collect::<Result<Vec<_>>>()?;
+    run_all(subjects, run).await
+}
+
+/// Runs a scenario for these subjects at once, and names all that fail.
+async fn run_all(subjects: Vec<Subject>, run: impl AsyncFn(Subject) -> Result<()>) -> Result<()> {
     let results =
         subjects.into_iter().map(async |subject| match AssertUnwindSafe(run(subject)).catch_unwind().await {
             Ok(result) => result.err().map(|error| format!("{subject:?}: {error:#}")),

@@ -4,11 +4,9 @@ use anyhow::Result;
 use testenv::{Link, Protocol};
 
 use super::round_trips;
+use crate::adapters::Adapter;
 use crate::env::{TestEnv, message};
-use crate::project::{Example, Language, Project, run};
-
-const MANUAL: &str = "../../docs/inbox-orms.md";
-const MORE: &str = "tests/clients/conformance/more_orms.md";
+use crate::project::{Language, Project, run};
 
 /// Makes the handler fail twice after it has written through the ORM, and then meet a serialization failure.
 const FAIL_TWICE: &str = "
@@ -29,10 +27,10 @@ const FAIL_TWICE: &str = "
     grant execute on all functions in schema postrider to ROLE";
 
 macro_rules! orms {
-    ($($name:ident: $language:ident, $page:ident, $heading:literal, $requests:literal;)*) => {$(
+    ($($name:ident: $requests:literal;)*) => {$(
         #[tokio::test]
         async fn $name() -> Result<()> {
-            check(Language::$language, stringify!($name), Example::read($page, $heading)?, $requests).await
+            check(stringify!($name), $requests).await
         }
     )*};
 }
@@ -42,20 +40,35 @@ macro_rules! orms {
 // SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
 // The Java examples have no pool, and their driver sends a request for each new connection.
 orms! {
-    django: Python, MANUAL, "Django", 6;
-    sqlalchemy: Python, MANUAL, "SQLAlchemy", 11;
-    sqlalchemy_asyncio: Python, MANUAL, "SQLAlchemy with asyncio", 8;
-    prisma: TypeScript, MANUAL, "Prisma", 6;
-    drizzle: TypeScript, MANUAL, "Drizzle", 6;
-    gorm: Go, MANUAL, "GORM and database/sql", 6;
-    spring: Java, MANUAL, "Spring", 7;
-    database_sql: Go, MORE, "database/sql", 6;
-    jpa: Java, MORE, "JPA", 8;
+    django: 6;
+    sqlalchemy: 11;
+    sqlalchemy_asyncio: 8;
+    prisma: 6;
+    drizzle: 6;
+    gorm: 6;
+    spring: 7;
+    database_sql: 6;
+    jpa: 8;
 }
 
-async fn check(language: Language, name: &str, example: Example, requests: usize) -> Result<()> {
-    let defers = example.defers();
-    let project = Project::build(language, name, example).await?;
+async fn check(name: &str, requests: usize) -> Result<()> {
+    let adapter = Adapter::parse(name)?;
+    let project = adapter.project().await?;
+    check_example(&project, requests).await?;
+
+    // The tests of the other adapters run with their packages, which can afford to install the ORM.
+    if adapter.language == Language::TypeScript {
+        let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
+        let env = TestEnv::new().await?;
+        tests.env("ORM", name).env("DATABASE_URL", env.database_url());
+        run(tests).await?;
+    }
+    Ok(())
+}
+
+/// Takes a built example through failures and a lost connection, and counts its requests for one message.
+pub(crate) async fn check_example(project: &Project, requests: usize) -> Result<()> {
+    let defers = project.example.defers();
     let env = TestEnv::for_examples(&[]).await?;
     env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
     env.execute(FAIL_TWICE).await?;
@@ -106,14 +119,5 @@ async fn check(language: Language, name: &str, example: Example, requests: usize
     env.send(["E-3", "E-4", "E-5"].map(message)).await?;
     env.wait_until("select count(*) = 1 from postrider.inbox where message_id = 'E-5'").await?;
     assert_eq!(env.text(totals).await?, format!("{total} {total} {attempts}"));
-    example.stop().await?;
-
-    // The tests of the other adapters run with their packages, which can afford to install the ORM.
-    if language == Language::TypeScript {
-        let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
-        let env = TestEnv::new().await?;
-        tests.env("ORM", name).env("DATABASE_URL", env.database_url());
-        run(tests).await?;
-    }
-    Ok(())
+    example.stop().await
 }
