@@ -479,6 +479,9 @@ grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 -- The call clears the caller of suspicion, and casts it on the processes that block the caller, and on those of the
 -- same login that are retrying a deferred message. It returns the backends of those that have not called for 20 seconds
 -- since. The caller terminates them with its own privileges. A transaction without the advisory lock is never returned.
+--
+-- Terminating a commit that waits for a synchronous standby would make it visible before the standby has it. Such a
+-- backend is left out if this function's owner may see its state. The caller, who always may, checks that too.
 create or replace function postrider.inbox_heartbeat(process integer)
 returns setof integer language sql security definer set search_path = pg_catalog, pg_temp as $$
     with held as materialized (
@@ -507,6 +510,7 @@ returns setof integer language sql security definer set search_path = pg_catalog
     )
     select distinct pid from blocking join postrider.inbox_suspect using (process, pid, vxid)
     where since < clock_timestamp() - interval '20 seconds'
+        and pid not in (select a.pid from pg_stat_activity a where a.wait_event = 'SyncRep')
 $$;
 revoke execute on function postrider.inbox_heartbeat from public;
 grant execute on function postrider.inbox_heartbeat to postrider_consumer;
