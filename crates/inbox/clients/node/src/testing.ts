@@ -55,9 +55,6 @@ const RESET = `do $$ begin
     delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
     delete from postrider.inbox_usage;
   end if;
-  if to_regclass('postrider.inbox_turn') is not null then
-    delete from postrider.inbox_turn; delete from postrider.inbox_partitioned;
-  end if;
 end $$`;
 
 /** Concurrent deliveries on one connection take turns, because they would otherwise share a transaction. */

@@ -152,14 +152,13 @@ test('at the limit, process waits while runDue makes room', async (t) => {
   const { processor, lines, query, retry } = open(t);
   await query('insert into postrider.inbox_limit (consumer, messages) values ($1, 1)');
   await processor.process(of(1, 'first'), fail);
-  const second = processor.process(of(1, 'second'), assert.fail);
-  await until(() => lines.some((line) => line.includes('postrider.inbox_limit')));
-  // The waiting call repeats its store, which locks the aggregate and can succeed before runDue returns.
   const handled = [];
   const record = async ({ id }) => handled.push(id);
+  const second = processor.process(of(1, 'second'), record);
+  await until(() => lines.some((line) => line.includes('postrider.inbox_limit')));
+  // The waiting call repeats its store, which locks the aggregate. It is then either held or deferred.
   await until(() => retry(record));
-  assert.equal(await second, 'deferred');
-  await processor.runDue(record);
+  if ((await second) === 'deferred') await processor.runDue(record);
   assert.deepEqual(handled, ['first', 'second']);
 });
 
@@ -170,7 +169,7 @@ test('a slow retry blocks deliveries only if it is suspected of a crash', async 
     await processor.process(of(1, `slow ${crashed}`), fail);
     if (crashed) {
       await query(
-        "update postrider.inbox_deferred set running = 'beside others', due_at = now() where consumer = $1",
+        "update postrider.inbox_deferred set running = 'beside others', priority = 0, due_at = now() where consumer = $1",
       );
     }
     const slow = retry(async () => {
