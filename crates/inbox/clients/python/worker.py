@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 import threading
+from datetime import timedelta
 
 import psycopg
 
@@ -32,6 +33,7 @@ postrider.consume(
     queue=sys.argv[1],
     database_url=os.environ["DATABASE_URL"],
     amqp_url=os.environ["AMQP_URL"],
-    limits=postrider.Limits(attempts=int(os.environ.get("ATTEMPTS", 8))),
+    retry_for=timedelta(days=3),
+    workers=8,  # More than the failures per second multiplied by the handler's timeout.
     stop=stop,
 )

@@ -7,7 +7,6 @@ from uuid import uuid4
 
 from . import _sql
 from ._calls import Calls
-from ._database import AsyncTransaction
 from ._job import Job
 from ._model import EarlyError, Inbox, Message, MismatchError, PoisonError, describe, describe_failure
 from ._reporter import Reporter
@@ -16,11 +15,14 @@ from ._retry import explain, log
 from ._runtime import Runtime
 from ._store import Store
 from ._transaction import AnyHandler, Progress, RollbackError, State, handle_all
+from ._watch import DeadlineError, Watch
 
 #: For how many seconds batches take turns after one of them had a conflict.
 _TURNS = 30
 #: The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
 _INTERFERENCE = ("55P03", "57014", "42P07")
+
+_READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
 
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
 
@@ -47,7 +49,7 @@ class Attempt:
     async def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
 
-        async def roll_back(_: AsyncTransaction) -> None:
+        async def roll_back(_: Watch) -> None:
             raise RollbackError
 
         await self._transact(self._claim_of(Job(Message(str(uuid4()), b""))), Progress(), roll_back)
@@ -86,11 +88,11 @@ class Attempt:
             if refusal := await self._store.note_start(first, claim, alone):
                 return [(first, refusal)]
 
-        async def work(transaction: AsyncTransaction) -> None:
+        async def work(watch: Watch) -> None:
             if self.concurrent and is_stopping():
                 raise RollbackError  # This worker has been waiting for a connection or a lock.
             await handle_all(
-                transaction, self._inbox, jobs, handler, progress, is_stopping, self._reporter, claim.in_order
+                watch, self._inbox, jobs, handler, progress, is_stopping, self._reporter, claim.in_order
             )
 
         take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
@@ -98,6 +100,8 @@ class Attempt:
             if await self._transact(claim, progress, work, take_turn):
                 return list(zip(jobs, map(Result, progress.verdicts), strict=False))
         except Exception as error:
+            if isinstance(error, DeadlineError) and progress.state != "ended":
+                raise
             if progress.failure is None:
                 if progress.verdicts and len(jobs) > 1 and jobs[1].tried:
                     self._split(describe(error), _sql.is_conflict(error))
@@ -133,35 +137,43 @@ class Attempt:
         self,
         arguments: _sql.Claim,
         progress: Progress,
-        work: Callable[[AsyncTransaction], Awaitable[None]],
+        work: Callable[[Watch], Awaitable[None]],
         take_turn: bool = False,
     ) -> bool:
         """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
         calls, fallbacks = self._calls, self._calls.fallbacks
         read_committed = fallbacks.read_committed
         try:
-            async with calls.database.transaction() as transaction:
+            async with calls.watchdog.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
-                progress.one_call = getattr(transaction, "_single_statements", False) and not (
-                    fallbacks.avoid_one_call or read_committed or take_turn
+                progress.one_call = getattr(watch.transaction, "_single_statements", False) and not (
+                    fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
                 )
                 if progress.one_call:
-                    source, setup = _sql.guard_call(calls.limits, calls.process), []
+                    source, setup = _sql.guard_call(calls.limits, watch.number), []
                 else:
                     turn = [_sql.take_turn(self._inbox)] if take_turn else []
-                    source, setup = _sql.ANY_ISOLATION, calls.setup(read_committed) + turn + _sql.GUARD
-                verdict = await transaction.fetch(*_sql.claim(arguments, source), setup)
+                    source = _sql.ANY_ISOLATION
+                    setup = _sql.setup(calls.limits, watch.number, read_committed) + turn + _sql.GUARD
+                verdict = await watch.fetch(*_sql.claim(arguments, source), setup)
                 self._reporter.database_works()
                 if verdict == "defer":
                     raise _BehindDeferredError
                 _sql.should_process(verdict)
                 progress.verdicts.append(verdict)
-                await work(transaction)
+                await work(watch)
             return True
         except RollbackError:
             return False
         except Exception as error:
-            if progress.verdicts or not fallbacks.adapt(error, progress.one_call, read_committed):
+            if progress.verdicts:
+                raise
+            if progress.one_call and _sql.sqlstate(error) == "25006":
+                # A standby causes the same error, and must not switch the fallback on.
+                fallbacks.read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
+                if not fallbacks.read_only_role:
+                    raise
+            elif not fallbacks.adapt(error, progress.one_call, read_committed):
                 raise
         return await self._transact(arguments, progress, work, take_turn)
 

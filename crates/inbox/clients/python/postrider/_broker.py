@@ -1,8 +1,9 @@
 """The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
 
 import copy
-import re
+import math
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,16 +12,20 @@ from typing import Any
 import pika
 from pika.data import encode_value
 from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
-from pika.spec import PRECONDITION_FAILED, Basic, BasicProperties
+from pika.spec import NOT_FOUND, PRECONDITION_FAILED, Basic, BasicProperties
 
-from . import _properties
+from . import _properties, _urls
+from ._acknowledgements import LONGEST_WAIT, Acknowledgements
 from ._job import Job
 from ._model import Message, describe, with_original_route
+from ._partitions import Partitions
 from ._retry import log
 from ._status import SUBSCRIPTION, Status
 
 #: One year in milliseconds.
 _NO_TIMEOUT = 365 * 24 * 3600 * 1000
+#: The seconds for subscribing or parking. A queue without a quorum can be silent while heartbeats continue.
+_DEADLINE = 35
 
 
 @dataclass(frozen=True)
@@ -32,15 +37,14 @@ class Delivery:
 class Queue:
     """A queue and its parking queue."""
 
-    def __init__(self, urls: str | Sequence[str], name: str, prefetch: int) -> None:
-        urls = re.split(r",\s*(?=amqps?://)", urls) if isinstance(urls, str) else urls
-        if not urls or not all(url.startswith(("amqp://", "amqps://")) for url in urls):
-            raise ValueError("amqp_url must start with amqp:// or amqps://")
+    def __init__(self, urls: str | Sequence[str], name: str, prefetch: int, partitions: Partitions) -> None:
+        self._brokers = _urls.brokers(urls)
         if not name or not 1 <= prefetch <= 65535:
             raise ValueError("queue must not be empty, and prefetch must be between 1 and 65535")
         self.name = name
-        self.prefetch = prefetch
-        self._brokers = [pika.URLParameters(url) for url in urls]
+        self.partitions = partitions
+        #: That of each subscription.
+        self.prefetch = partitions.share_of(prefetch)
         for parameters in self._brokers:
             if parameters.heartbeat is None:
                 # pika then detects a silent broker within 22 seconds.
@@ -82,6 +86,7 @@ class Queue:
         properties.delivery_mode = 2
         parking = f"{self.name}.parked"
         with self.connect() as connection:
+            _start_deadline(connection)
             channel = connection.channel()
             channel.confirm_delivery()
             try:
@@ -93,10 +98,21 @@ class Queue:
 class Subscription:
     """Consumes on a background thread, so that heartbeats continue while a handler runs.
 
-    The thread passes each delivery to `receive`, and finally the error that ended the subscription.
+    The thread passes each delivery to `receive`, and finally the error that ended the subscription. It calls
+    `check` several times a second, which can end the subscription by raising.
     """
 
-    def __init__(self, queue: Queue, receive: Callable[[Job | Exception], object], status: Status) -> None:
+    def __init__(
+        self,
+        queue: Queue,
+        spare: int,
+        receive: Callable[[Job | Exception], object],
+        status: Status,
+        check: Callable[[], None],
+    ) -> None:
+        self._check = check
+        self._acknowledgements = Acknowledgements(queue.prefetch, spare)
+        self._lock = threading.Lock()
         self._queue = queue
         self._status = status
         self._receive = receive
@@ -107,14 +123,29 @@ class Subscription:
 
     def acknowledge(self, jobs: list[Job]) -> None:
         """Thread-safe. If the connection has been lost, RabbitMQ delivers the messages again."""
-
-        def send() -> None:
+        now = time.monotonic()
+        with self._lock:
             for job in jobs:
-                self._channel.basic_ack(job.delivery.method.delivery_tag)
+                self._acknowledgements.settle(job.delivery.method.delivery_tag, now)
+        # If the next handler ended the process, these would be parked twice or use up another delivery.
+        is_urgent = any(job.message.redelivered or job.result.kind == "parked" for job in jobs)
+        if is_urgent or self._acknowledgements.due <= now:
+            self.flush()
 
-        if jobs:
+    def flush(self) -> None:
+        """Sends the acknowledgements that are waiting for others. Thread-safe."""
+        if self._acknowledgements.due < math.inf:
             with suppress(AMQPError):
-                self._channel.connection.add_callback_threadsafe(send)
+                self._channel.connection.add_callback_threadsafe(self._send)
+
+    def _send(self) -> None:
+        with self._lock:
+            frames = self._acknowledgements.take()
+        # The blocking channel would write each frame by itself. Its last call writes them all.
+        for frame in frames[:-1]:
+            self._channel._impl.basic_ack(*frame)
+        if frames:
+            self._channel.basic_ack(*frames[-1])
 
     def close(self) -> None:
         self._closing.set()
@@ -124,22 +155,22 @@ class Subscription:
         try:
             # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
             # consumer, which then overtakes the others.
-            arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else None
+            arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else {}
             if not self._connect_and_consume(arguments):
-                self._connect_and_consume(None)
+                self._connect_and_consume({})
         except Exception as error:
             if not self._closing.is_set():
                 self._status._set(SUBSCRIPTION, "broker", describe(error))
                 self._receive(error)
 
-    def _connect_and_consume(self, arguments: dict[str, Any] | None) -> bool:
+    def _connect_and_consume(self, arguments: dict[str, Any]) -> bool:
         connection = self._queue.connect()
         try:
             return self._consume(connection, arguments)
         finally:
             _disconnect(connection)
 
-    def _consume(self, connection: pika.BlockingConnection, arguments: dict[str, Any] | None) -> bool:
+    def _consume(self, connection: pika.BlockingConnection, arguments: dict[str, Any]) -> bool:
         """Returns false if the broker refuses the arguments, as RabbitMQ 4.3 does for a classic queue."""
 
         def on_message(_: object, method: Any, properties: BasicProperties, body: bytes) -> None:
@@ -153,23 +184,44 @@ class Subscription:
                 method.routing_key,
                 **{name: getattr(properties, name) for name in _properties.OPTIONAL},
             )
+            with self._lock:
+                self._acknowledgements.deliver(method.delivery_tag, method.consumer_tag)
             self._receive(Job(with_original_route(message), Delivery(method, properties)))
 
+        deadline, partitions = _start_deadline(connection), self._queue.partitions
+        partitions.check(connection)
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         try:
-            channel.basic_consume(self._queue.name, on_message, arguments=arguments)
+            for name, priority in partitions.subscriptions.items():
+                channel.basic_consume(name, on_message, arguments=arguments | priority)
         except ChannelClosedByBroker as error:
             if arguments and error.reply_code == PRECONDITION_FAILED:
                 return False
+            if error.reply_code == NOT_FOUND:
+                partitions.explain_missing(connection)
             raise
+        connection._impl.ioloop.remove_timeout(deadline)
         self._status._clear(SUBSCRIPTION)
         while not self._closing.is_set():
-            connection.process_data_events(time_limit=0.2)
-            if not channel.is_open or not channel.consumer_tags:
+            if (remaining := self._acknowledgements.due - time.monotonic()) <= 0:
+                self._send()
+            connection.process_data_events(time_limit=max(0, min(remaining, LONGEST_WAIT)))
+            if not channel.is_open or len(channel.consumer_tags) < len(partitions.subscriptions):
                 raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
-        connection.process_data_events(time_limit=0)  # Sends the last acknowledgement.
+            self._check()
+        self._send()
+        # The answer shows that the broker has read the acknowledgements before the connection is dropped.
+        _start_deadline(connection, 2)
+        channel.basic_qos(prefetch_count=self._queue.prefetch)
         return True
+
+
+def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:
+    """Drops the connection unless the returned timer is removed in time."""
+    inner = connection._impl
+    error = AMQPError(f"RabbitMQ has not answered within {seconds} seconds")
+    return inner.ioloop.call_later(seconds, lambda: inner._terminate_stream(error))
 
 
 def _disconnect(connection: pika.BlockingConnection) -> None:

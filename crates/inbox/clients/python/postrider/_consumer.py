@@ -16,8 +16,9 @@ from ._broker import Queue, Subscription
 from ._database import Database
 from ._job import Job
 from ._model import Inbox, Limits, OnOutcome
-from ._processor import Handler, Processor
-from ._retry import Outage, explain
+from ._partitions import Partitions
+from ._processor import Handler, Processor, _complete
+from ._retry import Outage
 from ._scheduler import Scheduler
 from ._status import Status
 
@@ -39,6 +40,7 @@ def consume(
     stop: threading.Event | None = None,
     retry_for: timedelta | None = None,
     status: Status | None = None,
+    partitions: int | None = None,
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until `stop` is set.
 
@@ -46,12 +48,17 @@ def consume(
     messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
     queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
     transaction. `status` shows whether the loop is consuming. The first worker is this thread.
+
+    With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
+    replicas. That requires `retry_for`.
     """
     if inspect.iscoroutinefunction(handler):
         raise TypeError("the handler is asynchronous: use postrider.aio.consume")
     stop = stop or threading.Event()
     new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
-    source = Queue(amqp_url, queue, new_scheduler().prefetch)
+    source = Queue(
+        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions, retry_for is not None)
+    )
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,
@@ -71,21 +78,11 @@ def consume(
     ):
         while not processor._runtime.is_stopping():
             try:
-                _check(processor)
+                _complete(processor._runner.check(partitions is not None))
                 _Session(processor, handler, source, new_scheduler(), outage).run()
             except Exception as error:
                 if not processor._runtime.is_stopping():
                     stop.wait(outage.delay_after(error))
-
-
-def _check(processor: Processor) -> None:
-    status = processor._runner.reporter.status
-    try:
-        processor.check()
-    except Exception as error:
-        status._set(processor, "database", explain(error))
-        raise
-    status._clear(processor)
 
 
 @contextmanager
@@ -132,12 +129,19 @@ class _Session:
         self._handler = handler
         self._queue = queue
         self._scheduler = scheduler
-        self._status = processor._runner.reporter.status
+        self._runtime = processor._runtime
         self._outage = outage
         self._changed = threading.Condition()
         #: What ended a worker, such as `SystemExit`. It ends the others too.
         self._fatal: BaseException | None = None
-        self._subscription = Subscription(queue, self._receive, self._status)
+        runner = processor._runner
+        self._subscription = Subscription(
+            queue,
+            scheduler.spare,
+            self._receive,
+            runner.reporter.status,
+            runner.calls.watchdog.raise_if_stuck,
+        )
 
     def run(self) -> None:
         """Returns after a stop, or raises the error that ended the subscription."""
@@ -166,7 +170,7 @@ class _Session:
 
     def _work_and_release(self) -> None:
         self._work()
-        self._processor._database.release()
+        self._runtime.release()
 
     def _work(self) -> None:
         try:
@@ -184,11 +188,15 @@ class _Session:
         self._queue.park(job, self._processor.inbox.consumer)
 
     def _take(self) -> list[Job]:
+        has_waited = False
         with self._changed:
-            while not (self._processor._runtime.is_stopping() or self._fatal or self._scheduler.finished):
+            while not (self._runtime.is_stopping() or self._fatal or self._scheduler.finished):
                 taken = self._scheduler.take()
                 if isinstance(taken, list):
                     self._changed.notify()  # There may be work for the next worker too.
                     return taken
+                if not has_waited:
+                    self._subscription.flush()
+                has_waited = True
                 self._changed.wait(min(taken, 0.2))
         return []

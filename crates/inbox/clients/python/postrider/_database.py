@@ -1,5 +1,6 @@
 """The interface through which the library reaches a driver or an ORM, and its implementation for psycopg."""
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -12,11 +13,11 @@ from importlib import import_module
 from typing import Any, Protocol, runtime_checkable
 
 import psycopg
-from psycopg import AsyncConnection, ClientCursor, Connection
+from psycopg import AsyncConnection, ClientCursor, Connection, Cursor
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from . import _sql
+from . import _sql, _urls, _watch
 
 
 @runtime_checkable
@@ -106,6 +107,7 @@ class Lent:
     def __init__(self, connection: object) -> None:
         vars(self).update(vars(connection))
         self._returned = False
+        self._process = os.getpid()
 
     def __del__(self, *_: object, **__: object) -> None:
         """The connection stays open, so psycopg's warning about that does not apply."""
@@ -113,6 +115,8 @@ class Lent:
     def wait(self, *arguments: Any, **options: Any) -> Any:
         if self._returned:
             raise psycopg.InterfaceError(ATTEMPT_ENDED)
+        if self._process != os.getpid():
+            raise psycopg.InterfaceError("a forked process cannot use the handler's connection: open another")
         return super().wait(*arguments, **options)  # type: ignore[misc]
 
 
@@ -122,6 +126,12 @@ class _LentConnection(Lent, Connection[Any]):
             super().close()
 
 
+def binding_cursor(connection: Connection[Any]) -> Cursor[Any]:
+    """The connection's usual cursor, unless that would write the parameters into the statement."""
+    cursor = connection.cursor(row_factory=tuple_row)
+    return Cursor(connection, row_factory=tuple_row) if isinstance(cursor, ClientCursor) else cursor
+
+
 class _Borrowed:
     """The caller's own psycopg connection."""
 
@@ -129,7 +139,7 @@ class _Borrowed:
         self._connection = connection
 
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        with self._connection.cursor(row_factory=tuple_row) as cursor:
+        with binding_cursor(self._connection) as cursor:
             return cursor.execute(query, parameters).fetchall()[0][0]
 
     def autocommits(self) -> bool:
@@ -140,7 +150,7 @@ class _Borrowed:
 
 
 class _Pipelined(_Borrowed):
-    """Sends BEGIN, the setup and the first query in one round trip, which needs client-side binding."""
+    """Sends BEGIN in the same round trip as the setup."""
 
     _accepts_commit = True
 
@@ -159,19 +169,29 @@ class _Pipelined(_Borrowed):
 def fetch_at_once(
     connection: Connection[Any], query: str, parameters: Sequence[object], setup: Sequence[str]
 ) -> Any:
-    """Like `Transaction.fetch`, in one round trip."""
-    cursor = ClientCursor(connection, row_factory=tuple_row)
-    cursor.execute(";".join((*setup, query)), parameters or None)
+    """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
+    cursor: Cursor[Any] = ClientCursor(connection, row_factory=tuple_row)
+    if parameters and not isinstance(query, _sql.Inline):
+        if setup:
+            cursor.execute(";".join(setup))
+        cursor = Cursor(connection, row_factory=tuple_row).execute(query, parameters, prepare=False)
+    else:
+        cursor.execute(";".join((*setup, query)), parameters or None)
+    return cursor.fetchall()[0][0] if move_to_last_rows(cursor) else None
+
+
+def move_to_last_rows(cursor: Any) -> bool:
+    """Selects the result of the last statement, and returns whether that has rows."""
     while cursor.nextset():
         pass
-    return cursor.fetchall()[0][0] if cursor.rownumber is not None else None
+    return bool(cursor.pgresult.ntuples)
 
 
 class Pool:
     """Opens psycopg connections as they are needed, and keeps them."""
 
     def __init__(self, url: str) -> None:
-        self._conninfo = _sql.conninfo(url)
+        self._conninfo = _urls.conninfo(url)
         self._open: set[Connection[Any]] = set()
         self._idle: list[Connection[Any]] = []
 
@@ -184,23 +204,24 @@ class Pool:
             connection = Connection.connect(self._conninfo, autocommit=True, prepare_threshold=None)
             self._open.add(connection)
         try:
+            _watch.attach(connection)
             yield _Pipelined(connection)
             connection.commit()
         except Exception as error:
             if isinstance(error, psycopg.Error) and not _sql.is_conflict(error):
-                # After a failover, the same address may lead to another server. The idle connections have
-                # probably been lost too, and each would cost a try.
-                connection.close()
-                self._close_idle()
+                connection.close()  # After a failover, the same address may lead to another server.
             else:
                 connection.rollback()
             raise
         finally:
-            if connection.info.transaction_status == TransactionStatus.IDLE:
+            _watch.attach(None)
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE and not _watch.has_expired():
                 self._idle.append(connection)
             else:
                 self._open.discard(connection)
                 connection.close()
+                # The idle connections have probably been lost too, and each would cost a try.
+                self._close_idle()
 
     def release(self) -> None:
         pass

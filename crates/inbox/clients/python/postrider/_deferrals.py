@@ -13,9 +13,9 @@ from ._store import Store, as_ascii
 
 _DEFER = (
     "select postrider.inbox_defer(%s, %s, decode(%s, 'base64'), decode(%s, 'base64'),"
-    " make_interval(secs => %s), %s, %s, %s, %s, %s, %s)"
+    " make_interval(secs => %s), %s, %s, %s, %s, %s, %s) from set_config('postrider.may_hold', 'on', true)"
 )
-_TAKE = (
+_TAKE = _sql.Inline(
     "select json_build_array(verdict, bookmark, message_id, encode(properties, 'base64'),"
     " encode(body, 'base64'), number, attempt, source, aggregate, seq)::text"
     " from postrider.inbox_take(%s, %s, %s, %s)"
@@ -86,7 +86,8 @@ class Deferrals(Store):
 
     def _settle(self, job: Job, taken: Taken) -> list[_sql.Statement]:
         """The statement that ends a retry, and an alternative in ASCII."""
+        query = _SETTLE if job.step.cause.text else _sql.Inline(_SETTLE)
         return [
-            (_SETTLE, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None])
+            (query, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None])
             for error in (job.step.cause.text, as_ascii(job.step.cause.text))
         ]

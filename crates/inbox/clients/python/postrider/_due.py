@@ -5,6 +5,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from . import _tracing
 from ._deferrals import Deferrals
 from ._job import Job
 from ._retry import backoff, explain, log
@@ -23,6 +24,10 @@ class Retries:
         #: Held by the one idle worker that looks for due messages.
         self._polling = threading.Lock()
         self._outages = 0
+
+    @property
+    def database_works(self) -> bool:
+        return not self._outages
 
     async def work(self, handler: AnyHandler) -> None:
         """One retry worker of a consumer loop. It runs until the loop stops."""
@@ -63,7 +68,7 @@ class Retries:
                     await self._retry(found, handler, holder)
                     count += 1
                 elif found == "slow":
-                    await self._runner.calls.heartbeat()
+                    await self._runner.calls.heartbeats.look_for_frozen()
                 verdict = found if isinstance(found, str) else "again"
             finally:
                 gate.leave(holder)
@@ -71,7 +76,8 @@ class Retries:
 
     async def _take(self, alone: bool) -> Job | str:
         try:
-            found = await self._deferrals.take(alone)
+            with _tracing.suppressed():
+                found = await self._deferrals.take(alone)
         except Exception as error:
             log.warning("cannot look for due retries: %s", explain(error))
             self._reporter.status._set(self, "database", explain(error))

@@ -4,16 +4,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from . import _sql
-from ._retry import log
+from ._retry import WarnOnce
 
 
 class Fallbacks:
     def __init__(self) -> None:
-        #: Whether `postrider.inbox_guard` is missing or cannot be used.
+        #: Whether `postrider.inbox_guard` is missing.
         self.avoid_one_call = False
         #: Whether the inbox is too old for other isolation levels.
         self.read_committed = False
-        self._warned: set[str] = set()
+        #: Whether the role's transactions are read-only by default, which a function cannot override.
+        self.read_only_role = False
+        self._warn_once = WarnOnce()
 
     def adapt(self, error: Exception, one_call: bool, read_committed: bool) -> bool:
         """Returns whether a claim that has failed can succeed with another setup, and selects that."""
@@ -25,8 +27,7 @@ class Fallbacks:
                 " is too old: run `postrider init --inbox` and restart the consumer"
             )
             return True
-        # A function cannot override a role's default_transaction_read_only.
-        self.avoid_one_call = one_call and (code == "25006" or self._is_missing("inbox_guard", error))
+        self.avoid_one_call = one_call and self._is_missing("inbox_guard", error)
         return self.avoid_one_call
 
     @contextmanager
@@ -43,8 +44,3 @@ class Fallbacks:
             return False
         self._warn_once(f"postrider.{function} is missing: run `postrider init --inbox`")
         return True
-
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning("%s", text)

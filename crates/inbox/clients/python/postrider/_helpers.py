@@ -6,10 +6,9 @@ from typing import Any
 from uuid import UUID
 
 from psycopg import Connection
-from psycopg.rows import tuple_row
 
 from . import _events, _sql
-from ._database import as_psycopg, as_transaction
+from ._database import as_psycopg, as_transaction, binding_cursor
 from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
 
 
@@ -130,7 +129,7 @@ def begin(
 
 
 def _fetch(connection: Connection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
-    with connection.cursor(row_factory=tuple_row) as cursor:
+    with binding_cursor(connection) as cursor:
         cursor.execute(*statement)
         (row,) = cursor.fetchall()
-        return row
+        return tuple(row)

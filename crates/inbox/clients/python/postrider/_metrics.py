@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any
 
+from ._forks import PerProcess
 from ._status import Status
 
 try:
@@ -36,7 +37,7 @@ _GAUGES = {
 }
 _BUCKETS = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60]
 
-_lock = threading.Lock()
+_lock = PerProcess(threading.Lock)
 _series: dict[tuple[str, str], "Metrics"] = {}
 
 
@@ -51,14 +52,14 @@ class Metrics:
         self._histogram = _register()
 
     def add(self, name: str, amount: int = 1) -> None:
-        with _lock:
+        with _lock.get():
             self._values[name] += amount
 
     def time_handler(self, seconds: float) -> None:
         self._histogram.record(seconds, self.attributes)
 
     def watch(self, status: Status) -> None:
-        with _lock:
+        with _lock.get():
             self.statuses = [other for other in self.statuses if other.reason != "stopped"] + [status]
 
     def value(self, name: str) -> int | None:
@@ -71,7 +72,7 @@ class Metrics:
 def metrics_of(consumer: str, queue: str) -> Metrics | None:
     if not INSTALLED:
         return None
-    with _lock:
+    with _lock.get():
         if (consumer, queue) not in _series:
             _series[consumer, queue] = Metrics(consumer, queue)
         return _series[consumer, queue]

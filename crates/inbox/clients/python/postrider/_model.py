@@ -66,8 +66,8 @@ def _detached(value: Any) -> Any:
 
 def _changed(message: Message, **fields: object) -> Message:
     """Unlike `dataclasses.replace`, this works for a subclass that has its own constructor."""
-    changed = copy.copy(message)
-    vars(changed).update(fields)
+    changed = object.__new__(Message) if type(message) is Message else copy.copy(message)
+    vars(changed).update(vars(message), **fields)
     return changed
 
 
@@ -145,6 +145,14 @@ class PoisonError(RejectedError):
     """The message can never be handled. A handler raises this to skip the remaining attempts."""
 
     reason = "poison"
+
+
+def asks_to_exit(error: BaseException) -> bool:
+    """Whether an exception is a request to stop the program, which usually comes from a signal handler.
+
+    Any other exception of the application's code is a failure, even if it does not derive from `Exception`.
+    """
+    return isinstance(error, SystemExit | KeyboardInterrupt) or type(error).__name__ == "GreenletExit"
 
 
 def describe(error: BaseException) -> str:

@@ -49,6 +49,7 @@ class History:
     lost: bool = False
     conflicts: int = 0
     outages: int = 0
+    holds: int = 0
     early_since: float | None = None
 
 
@@ -57,7 +58,7 @@ class Policy(ABC):
 
     def next(self, last: Step, history: History, result: Result, now: float) -> Step:
         """Returns the step that follows the result of `last`, and updates the history."""
-        if result.kind in ("counted", "early", "conflict", "full"):
+        if result.kind in ("counted", "early", "conflict", "full", "hold"):
             history.outages = 0  # The database works, so the next outage starts with a short pause.
         match result.kind:
             case "process" | "duplicate" | "stale":
@@ -152,6 +153,9 @@ class Deferring(Policy):
                 return Step("store", result, "poison")
             case "interrupted":
                 return Step("store", last.cause, last.reason)
+            case "hold":
+                history.holds += 1
+                return Step("wait", pause=doubling(history.holds, 1))
             case "full":
                 return last.repeat(1, "full")
             case "handled" | "retrying" | "blocked" if history.is_retry and last.reason is None:

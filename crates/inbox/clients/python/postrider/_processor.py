@@ -1,6 +1,7 @@
 """Runs a handler in an inbox transaction, through failures and database outages."""
 
 import inspect
+import os
 import threading
 import time
 import weakref
@@ -9,15 +10,17 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from ._calls import HEARTBEAT
+from . import _drivers
 from ._database import Database, Pool, Transaction, require_database
 from ._deferrals import Deferrals
 from ._due import Retries
+from ._forks import PerProcess
 from ._job import Job
 from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
 from ._runner import Park, Runner
-from ._runtime import Runtime
+from ._runtime import Runtime, Work
 from ._transaction import AnyHandler
+from ._watch import Watch
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
 #: It neither commits nor rolls back.
@@ -49,25 +52,20 @@ class Processor:
     ) -> None:
         if (database is None) == (database_url is None):
             raise TypeError("pass either database_url or database")
-        self.inbox = as_inbox(inbox)
-        self._database = database or Pool(database_url or "")
-        require_database(
-            self._database, "postrider.django.Database, postrider.sqlalchemy.Database or the like"
-        )
-        self._stop = stop or threading.Event()
-        self._runtime = _Threads(self, self._stop)
-        self._runner = runner = Runner(
-            self.inbox,
-            _Awaitable(self._database),
-            limits or Limits(),
-            on_outcome,
-            self._runtime,
-            retry_for,
-            queue,
-        )
-        self._due = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
-        self._lock = threading.Lock()
-        self._watching = threading.Lock()
+        if database is not None:
+            require_database(database, "postrider.django.Database, postrider.sqlalchemy.Database or the like")
+        self.inbox = named = as_inbox(inbox)
+        self._stop = stopped = stop or threading.Event()
+
+        def new_state() -> _State:
+            chosen = database or Pool(database_url or "")
+            runtime = _Threads(chosen, stopped)
+            runner = Runner(
+                named, _Awaitable(chosen), limits or Limits(), on_outcome, runtime, retry_for, queue
+            )
+            return _State(chosen, runtime, runner)
+
+        self._state = PerProcess(new_state)
 
     def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
@@ -76,10 +74,11 @@ class Processor:
         `retry_for`, it returns "deferred" instead of raising or waiting for a retry.
         """
         job = Job(with_original_route(message))
-        with self._lock:
+        with self._state.get().lock:
             while True:
                 self._advance([job], handler)
                 if job.done:
+                    _complete(self._runner.startup.warn_of_stranded())
                     return job.verdict()
                 if self._stop.wait(job.due - time.monotonic()):
                     self._abandon([job])
@@ -91,23 +90,36 @@ class Processor:
         Call it about once a second. It can run at the same time as `process`. If the database is unusable,
         it logs a warning and returns, unless it has begun a retry.
         """
-        return _complete(self._retries.run_due(_as_async(handler)))
+        count = _complete(self._retries.run_due(_as_async(handler)))
+        if self._retries.database_works:
+            _complete(self._runner.startup.warn_of_stranded())
+        return count
 
     def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
-        with self._lock:
-            _complete(self._runner.attempt.check())
+        with self._state.get().lock:
+            _complete(self._runner.check())
 
     def close(self) -> None:
         """Closes the processor's own connections, which rolls back an open transaction."""
-        if isinstance(self._database, Pool):
-            self._database.close()
+        state = self._state.get()
+        state.runner.calls.watchdog.close()
+        if isinstance(state.database, Pool):
+            state.database.close()
+
+    @property
+    def _runner(self) -> Runner:
+        return self._state.get().runner
+
+    @property
+    def _runtime(self) -> "_Threads":
+        return self._state.get().runtime
 
     @property
     def _retries(self) -> Retries:
-        if not self._due:
+        if not (retries := self._state.get().retries):
             raise RuntimeError("this processor has no retries to run: create it with retry_for")
-        return self._due
+        return retries
 
     def _advance(self, jobs: list[Job], handler: Handler, park: Park | None = None) -> None:
         _complete(self._runner.advance(jobs, _as_async(handler), park))
@@ -118,30 +130,36 @@ class Processor:
     def _abandon(self, jobs: list[Job]) -> None:
         _complete(self._runner.abandon(jobs))
 
-    def _start_watching(self) -> None:
-        if self._watching.acquire(blocking=False):
-            threading.Thread(target=self._watch, name="postrider-heartbeat", daemon=True).start()
 
-    def _watch(self) -> None:
-        """Sends heartbeats during slow attempts. The thread ends when the processor is idle."""
-        try:
-            while True:
-                time.sleep(HEARTBEAT)
-                if not self._runner.calls.running:
-                    break
-                if self._runner.calls.is_slow():
-                    _complete(self._runner.calls.heartbeat())
-            self._database.release()
-        finally:
-            self._watching.release()
-        if self._runner.calls.running:
-            self._start_watching()
+class _State:
+    """The parts of a processor that a forked process must not share."""
+
+    def __init__(self, database: Database, runtime: "_Threads", runner: Runner) -> None:
+        self.database = database
+        self.runtime = runtime
+        self.runner = runner
+        self.retries = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
+        self.lock = threading.Lock()
+        if isinstance(database, Pool):
+            # The watchdog outlives a processor that is dropped, and would keep its connections open.
+            weakref.finalize(self, _close_in, os.getpid(), database).atexit = False
+
+
+def _close_in(process: int, pool: Pool) -> None:
+    if process == os.getpid():
+        pool.close()
+
+
+class _Thread(threading.Thread):
+    def done(self) -> bool:
+        return not self.is_alive()
 
 
 class _Threads(Runtime):
-    def __init__(self, processor: Processor, stop: threading.Event) -> None:
-        # A cycle would keep the connections of a dropped processor open.
-        self._processor = weakref.proxy(processor)
+    idle_timeout = 20
+
+    def __init__(self, database: Database, stop: threading.Event) -> None:
+        self._database = database
         self._stop = stop
         #: Set when a consumer loop ends for another reason than `stop`, which belongs to the caller.
         self.ended = False
@@ -152,11 +170,23 @@ class _Threads(Runtime):
     async def sleep(self, seconds: float) -> None:
         self._stop.wait(seconds)
 
-    def start_heartbeats(self) -> None:
-        self._processor._start_watching()
+    async def pause(self, seconds: float) -> None:
+        threading.Event().wait(seconds)
+
+    def spawn(self, name: str, work: Work) -> _Thread:
+        thread = _Thread(target=lambda: _complete(work()), name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def caller(self) -> int:
+        return threading.get_ident()
+
+    def interrupt(self, watch: Watch) -> bool:
+        # A handler may be waiting for a connection of its own.
+        return watch.phase != "handler" and _drivers.shut_down(_drivers.awaited_by(watch.caller))
 
     def release(self) -> None:
-        self._processor._database.release()
+        self._database.release()
 
 
 def _as_async(handler: Handler) -> AnyHandler:

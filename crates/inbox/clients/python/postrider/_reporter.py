@@ -9,7 +9,7 @@ from . import _sql, _tracing
 from ._cause import caused_by
 from ._job import Job
 from ._metrics import metrics_of
-from ._model import Message, OnOutcome
+from ._model import Message, OnOutcome, asks_to_exit
 from ._retry import log, log_message
 from ._status import Status
 
@@ -53,7 +53,8 @@ class Reporter:
     @contextmanager
     def handling(self, message: Message) -> Iterator[None]:
         """Surrounds one call of a handler."""
-        span = _tracing.span(self._consumer, self._queue, message) if _tracing.INSTALLED else nullcontext()
+        is_traced = _tracing.is_wanted(message)
+        span = _tracing.span(self._consumer, self._queue, message) if is_traced else nullcontext()
         started = time.monotonic()
         self._count("in_progress")
         try:
@@ -75,7 +76,9 @@ class Reporter:
         if job.step.outcome and self._on_outcome:
             try:
                 self._on_outcome(job.message, job.step.outcome, job.seconds)
-            except Exception:
+            except BaseException as error:
+                if asks_to_exit(error):
+                    raise
                 log.exception("on_outcome failed")
 
     def _update_status(self, job: Job) -> None:

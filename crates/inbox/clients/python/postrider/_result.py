@@ -29,6 +29,7 @@ Kind = Literal[
     "retrying",  # This and the next two are the states of a deferred message.
     "blocked",
     "stopped",
+    "hold",  # The aggregate is catching up, so the delivery was not stored.
     "full",  # The deferred messages are at their limit.
     "locked",  # Another transaction has locked the aggregate.
     # The step "park" has ended.

@@ -38,6 +38,18 @@ def backoff(failures: int, longest: float) -> float:
     return jittered(doubling(failures, longest))
 
 
+class WarnOnce:
+    """Logs each text only the first time."""
+
+    def __init__(self) -> None:
+        self._logged: set[str] = set()
+
+    def __call__(self, text: str) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            log.warning("%s", text)
+
+
 @dataclass
 class Outage:
     """Logs and paces the retries of an operation that is never given up."""

@@ -20,6 +20,7 @@ from ._reporter import Reporter
 from ._result import Result
 from ._retry import explain, jittered, log
 from ._runtime import Runtime
+from ._startup import Startup
 from ._store import Failures, Store
 from ._transaction import AnyHandler
 
@@ -42,15 +43,30 @@ class Runner:
     ) -> None:
         self.runtime = runtime
         self.gate = Gate(runtime)
-        self.calls = Calls(database, limits)
         self.reporter = Reporter(inbox.consumer, queue or "", on_outcome)
+        self.calls = Calls(database, limits, runtime, self.reporter)
+        queue = inbox.source if queue is None else queue
+        self.startup = Startup(self.calls, inbox.consumer, None if retry_for is None else queue)
         if retry_for is None:
             self._policy: Policy = Parking(limits)
             self.store: Store = Failures(inbox, self.calls)
         else:
             self._policy = Deferring()
-            self.store = Deferrals(inbox, self.calls, inbox.source if queue is None else queue, retry_for)
+            self.store = Deferrals(inbox, self.calls, queue, retry_for)
         self.attempt = Attempt(inbox, self.calls, self.store, self.reporter, runtime)
+
+    async def check(self, is_partitioned: bool = False) -> None:
+        """Raises unless the database is usable. A loop calls this before each subscription."""
+        try:
+            self.calls.watchdog.raise_if_stuck()
+            await self.attempt.check()
+            if is_partitioned:
+                await self.startup.adopt_partitions()
+        except Exception as error:
+            self.reporter.status._set(self, "database", explain(error))
+            raise
+        self.reporter.status._clear(self)
+        await self.startup.warn_of_stranded()
 
     async def advance(self, jobs: list[Job], handler: AnyHandler, park: Park | None = None) -> None:
         """Performs the first job's steps until it is done or has to pause. The others share its attempt.
@@ -60,18 +76,13 @@ class Runner:
         """
         job = jobs[0]
         job.tried = True
-        self.calls.running[job] = time.monotonic()
-        try:
-            self.runtime.start_heartbeats()
-            if job.step.action == "wait":
-                for reached, result in await self._attempt_in_turn(jobs, handler):
-                    self.decide(reached, result, time.monotonic())
-            if job.step.action == "store":
-                self.decide(job, await self._save(job), time.monotonic())
-            if job.step.action == "park":
-                self.decide(job, await self._park(job, park), time.monotonic())
-        finally:
-            del self.calls.running[job]
+        if job.step.action == "wait":
+            for reached, result in await self._attempt_in_turn(jobs, handler):
+                self.decide(reached, result, time.monotonic())
+        if job.step.action == "store":
+            self.decide(job, await self._save(job), time.monotonic())
+        if job.step.action == "park":
+            self.decide(job, await self._park(job, park), time.monotonic())
 
     def decide(self, job: Job, result: Result, now: float) -> None:
         """Asks the policy for the job's next step, and reports the result."""

@@ -20,6 +20,8 @@ class Scheduler:
             prefetch = max(32, prefetch) if defers else prefetch
         self.workers = workers
         self.prefetch = prefetch
+        #: The part of the prefetch that is left when every worker has a full batch.
+        self.spare = prefetch - workers * batch_size
         self.jobs: list[Job] = []
         #: Why the subscription ended.
         self.error: Exception | None = None

@@ -5,16 +5,25 @@ import json
 import math
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 from psycopg import AsyncConnection, Connection
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
 from ._model import NOT_TEXT, EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, is_text
 
 Statement = tuple[str, Sequence[object]]
+
+
+class Inline(str):
+    """A query whose parameters may be written into its text, so that it shares a round trip with its setup.
+
+    Logs and traces record the text of statements. The parameters must therefore be names and numbers only,
+    and never a body, a header or the text of an error. All other queries have their parameters bound.
+    """
+
 
 # A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 # library's transaction, so they also reveal that a handler has replaced it.
@@ -34,29 +43,20 @@ ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
 #: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
 CLAIM_NEXT = "fetch postrider_claims"
 
+_START = "concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
+
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
 FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
 EXTEND = "select postrider.inbox_extend(%s, %s, %s, %s, source => %s)"
 
 
-def conninfo(url: str) -> str:
-    """Adds timeouts that detect an unreachable server, unless the URL sets them."""
-    defaults: dict[str, Any] = {
-        "connect_timeout": 10,
-        "keepalives_idle": 10,
-        "tcp_user_timeout": 30_000,
-        "client_encoding": "utf8",
-    }
-    return make_conninfo(**{**defaults, **conninfo_to_dict(url)})
-
-
-def setup(limits: Limits, process: int, read_committed: bool) -> list[str]:
-    """Overrides the role's defaults, locally so that a pooler can be used, and names the process."""
+def setup(limits: Limits, process: int, read_committed: bool, idle_timeout: int = 0) -> list[str]:
+    """Overrides the role's defaults, locally so that a pooler can be used, and names the transaction."""
     return [
         f"set transaction {'isolation level read committed ' if read_committed else ''}read write",
         f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
         " set_config('lock_timeout', '0', true),"
-        " set_config('idle_in_transaction_session_timeout', '0', true),"
+        f" set_config('idle_in_transaction_session_timeout', '{idle_timeout * 1000}', true),"
         f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
     ]
 
@@ -103,7 +103,8 @@ def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:
     """Claims a message and returns the verdict. `source` prepares the transaction for that."""
     taken = [] if arguments.taken is None else [arguments.taken]
     placeholders = "%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex')" + ", %s" * len(taken)
-    return f"select {_claim_function(arguments)}({placeholders}) from {source}", [*arguments[:7], *taken]
+    query = f"select {_claim_function(arguments)}({placeholders}) from {source}"
+    return Inline(query), [*arguments[:7], *taken]
 
 
 def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
@@ -141,16 +142,14 @@ def record_failure(inbox: Inbox, message: Message, error: str) -> Statement:
 
 def start_attempt(inbox: Inbox, message: Message, limits: Limits, alone: bool) -> Statement:
     return (
-        "select concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
-        " from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)",
+        Inline(f"select {_START} from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)"),
         [inbox.consumer, message.id, int(min(limits.attempts, 2**31 - 1)), alone, inbox.source],
     )
 
 
 def start_in_order(arguments: Claim, alone: bool) -> Statement:
     return (
-        "select concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
-        " from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)",
+        Inline(f"select {_START} from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)"),
         [arguments.consumer, arguments.message_id, arguments.aggregate, alone, arguments.source],
     )
 
@@ -168,19 +167,19 @@ def cancel_attempt(inbox: Inbox, message: Message) -> Statement:
     ]
 
 
-def heartbeat(process: int) -> Statement:
-    return "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat(%s) as pid", [process]
-
-
 def sqlstate(error: BaseException | None) -> str:
     """The SQLSTATE of a driver's error, which an ORM or a task group may have wrapped, or an empty text."""
-    for _ in range(20):
-        if code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
-            return str(code)
-        members = getattr(error, "exceptions", None)
-        error = members[0] if members and isinstance(members, tuple) else getattr(error, "__cause__", None)
-        if error is None:
-            break
+    # The attributes of an application's error can be properties that raise.
+    with suppress(Exception):
+        for _ in range(20):
+            if code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+                return str(code)
+            members = getattr(error, "exceptions", None)
+            error = (
+                members[0] if isinstance(members, tuple) and members else getattr(error, "__cause__", None)
+            )
+            if error is None:
+                break
     return ""
 
 
@@ -191,6 +190,11 @@ def is_conflict(error: BaseException) -> bool:
 
 def is_connection_error(error: BaseException) -> bool:
     return not (code := sqlstate(error)) or code.startswith(("08", "57P"))
+
+
+def is_from_standby(error: BaseException) -> bool:
+    """Whether one of the library's own statements has failed as it does on a standby."""
+    return sqlstate(error) in ("25006", "0A000", "55000")
 
 
 def is_about_the_message(error: BaseException) -> bool:

@@ -24,6 +24,9 @@ RESET = """do $$ begin
         delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
         delete from postrider.inbox_usage;
     end if;
+    if to_regclass('postrider.inbox_turn') is not null then
+        delete from postrider.inbox_turn; delete from postrider.inbox_partitioned;
+    end if;
 end $$"""
 
 EMITTED = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e"
@@ -125,7 +128,7 @@ def new_job(event: Event | Message) -> Job:
     return Job(_publishable(event).message if isinstance(event, Event) else with_original_route(event))
 
 
-def outcome(job: Job, raised: list[Exception]) -> Outcome:
+def outcome(job: Job, raised: list[BaseException]) -> Outcome:
     """The outcome of the job's only attempt. `raised` has the handler's own error, if there was one."""
     result = job.result
     if raised and result.kind != "handled":

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from ._model import Message
 
 try:
-    from opentelemetry import trace
+    from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     INSTALLED = True
@@ -19,6 +19,30 @@ def traceparent() -> str | None:
     if INSTALLED:
         TraceContextTextMapPropagator().inject(carrier)
     return carrier.get("traceparent")
+
+
+@contextmanager
+def suppressed() -> Iterator[None]:
+    """Keeps the instrumentation of drivers and ORMs from tracing the library's periodic statements."""
+    if not INSTALLED:
+        yield
+        return
+    # Some instrumentations ignore the key, but the default sampler follows a parent that is not sampled.
+    unsampled = trace.NonRecordingSpan(trace.SpanContext(trace_id=1, span_id=1, is_remote=False))
+    key = getattr(context, "_SUPPRESS_INSTRUMENTATION_KEY", "suppress_instrumentation")
+    token = context.attach(context.set_value(key, True, trace.set_span_in_context(unsampled)))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+def is_wanted(message: Message) -> bool:
+    """Without a tracer provider, a span only serves to pass the message's trace context on to `emit`."""
+    return INSTALLED and (
+        "traceparent" in message.headers
+        or not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    )
 
 
 @contextmanager

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from . import _sql
-from ._database import AsyncTransaction
 from ._job import Job
-from ._model import Inbox, Message, PoisonError, detached
+from ._model import Inbox, Message, PoisonError, asks_to_exit, detached
 from ._reporter import Reporter
 from ._result import Kind
+from ._watch import Watch
 
 AnyHandler = Callable[[Message, Any], Awaitable[object]]
 
@@ -40,7 +40,7 @@ class Progress:
 
 
 async def handle_all(
-    transaction: AsyncTransaction,
+    watch: Watch,
     inbox: Inbox,
     jobs: Sequence[Job],
     handler: AnyHandler,
@@ -57,40 +57,42 @@ async def handle_all(
     """
     in_handler = False
     try:
-        for job in jobs[: 1 + await _declare_claims(transaction, inbox, jobs[1:], in_order)]:
+        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], in_order)]:
             if job is not jobs[0]:
                 if is_stopping():
                     break
                 job.tried = True
-                verdict = await transaction.fetch(_sql.CLAIM_NEXT, ())
+                verdict = await watch.fetch(_sql.CLAIM_NEXT, ())
                 if verdict in ("early", "mismatch", "defer"):
                     break
                 progress.verdicts.append(verdict)
             if progress.verdicts[-1] == "process":
                 in_handler = True
+                watch.begin("handler")
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message) if in_order else job.message
                 with reporter.handling(message):
-                    async with transaction.for_handler() as argument:
+                    async with watch.transaction.for_handler() as argument:
                         await handler(message, argument)
                 in_handler = False
-        commits = getattr(transaction, "_accepts_commit", False)
-        await transaction.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
-    except (Exception, asyncio.CancelledError) as error:
+        commits = getattr(watch.transaction, "_accepts_commit", False)
+        await watch.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
+    except BaseException as error:
+        watch.begin("library")
+        if asks_to_exit(error) or not (in_handler or isinstance(error, Exception)):
+            raise
         # A handler can raise the cancellation of another task, which is an ordinary failure.
-        if isinstance(error, asyncio.CancelledError) and (is_stopping() or not in_handler):
+        if isinstance(error, asyncio.CancelledError) and is_stopping():
             raise
         # The statement after a handler fails like this if the handler has broken or ended the transaction.
         blamed = in_handler or _sql.sqlstate(error) in ("", "25P02", "34000")
         if not blamed or progress.verdicts[-1] != "process":
             raise
-        progress.failure, progress.state = error, await _examine(transaction, progress.one_call, error)
+        progress.failure, progress.state = error, await _examine(watch, progress.one_call, error)
         raise RollbackError from None
 
 
-async def _declare_claims(
-    transaction: AsyncTransaction, inbox: Inbox, jobs: Sequence[Job], in_order: bool
-) -> int:
+async def _declare_claims(watch: Watch, inbox: Inbox, jobs: Sequence[Job], in_order: bool) -> int:
     """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
     claims = []
     with suppress(PoisonError):
@@ -98,13 +100,13 @@ async def _declare_claims(
             claims.append(_sql.claim_arguments(inbox, job.message, in_order))
     if claims:
         jobs[0].tried = True  # From here on, an error may concern any message of the batch.
-        await transaction.fetch(*_sql.declare_claims(inbox, claims))
+        await watch.fetch(*_sql.declare_claims(inbox, claims))
     return len(claims)
 
 
-async def _examine(transaction: AsyncTransaction, one_call: bool, failure: BaseException) -> State:
+async def _examine(watch: Watch, one_call: bool, failure: BaseException) -> State:
     try:
-        await transaction.fetch(_sql.CHECK_GUARD if one_call else _sql.EXAMINE, ())
+        await watch.fetch(_sql.CHECK_GUARD if one_call else _sql.EXAMINE, ())
     except Exception as error:
         code, earlier = _sql.sqlstate(error), _sql.sqlstate(failure)
         # An aborted transaction without the savepoint cannot be examined, so its error has to tell. The same

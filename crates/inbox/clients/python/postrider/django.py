@@ -1,5 +1,6 @@
 """Runs handlers in Django's `transaction.atomic()`, so that they can use models as usual."""
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -9,9 +10,17 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.transaction import atomic
 
-from . import _sql
+from . import _sql, _watch
 from ._database import fetch_at_once, unexpected
+from ._model import asks_to_exit
 from ._retry import log
+
+#: The process that owns the connections of an alias that the library has not used yet.
+_IMPORTED_BY = os.getpid()
+#: The process that owns the pool of each alias.
+_pool_owners: dict[str, int] = {}
+#: How often each alias has lost its server. Threads compare this to learn of each other's losses.
+_failovers: dict[str, int] = {}
 
 
 class Transaction:
@@ -53,8 +62,11 @@ def _run_hooks(hooks: list[tuple[Any, ...]]) -> None:
     """Runs one handler's `on_commit` hooks as Django does. An error does not affect other messages."""
     for _, hook, *robust in hooks:
         try:
-            hook()
-        except Exception:
+            with _watch.running_hooks():
+                hook()
+        except BaseException as error:
+            if asks_to_exit(error):
+                raise
             log.exception("an on_commit hook failed after its message was committed")
             if not any(robust):
                 return
@@ -76,22 +88,29 @@ class Database:
                 f"atomic() would never commit: turn AUTOCOMMIT on for the alias {self._alias!r}"
             )
         self._recycle()
+        driver, is_standby = None, False
         try:
             with atomic(self._alias, durable=True):
+                _watch.attach(driver := connection.connection)
                 yield Transaction(connection)
         except Error as error:
-            if not connection.in_atomic_block and not _sql.is_conflict(error):
-                connection.close()  # After a failover, the same address may lead to another server.
+            is_standby = _sql.is_from_standby(error)
             raise
         finally:
+            _watch.attach(None)
+            if is_standby or _watch.has_expired() or (driver is not None and driver.closed):
+                _discard_all(connection)
             self._recycle()
 
     def release(self) -> None:
+        for connection in connections.all():
+            _drop_outdated(connection)
         connections.close_all()
 
     def _recycle(self) -> None:
         """Closes broken and old connections and gives pooled ones back, as Django does around a request."""
         for connection in connections.all():
+            _drop_outdated(connection)
             if connection.connection is None or connection.in_atomic_block:
                 continue
             settings = connection.settings_dict
@@ -103,3 +122,28 @@ class Database:
                 connection.close_if_unusable_or_obsolete()
             except Error as error:
                 log.debug("cannot close the connection of %r: %s", connection.alias, error)
+
+
+def _discard_all(connection: Any) -> None:
+    """After a failover, the other connections of the alias are dead too, or lead to a standby."""
+    _failovers[connection.alias] = _failovers.get(connection.alias, 0) + 1
+    pool = getattr(connection, "pool", None)
+    if pool is not None and hasattr(pool, "drain") and not pool.closed:
+        pool.drain()
+
+
+def _drop_outdated(connection: Any) -> None:
+    """Gives up this thread's connection if it is older than a fork or a failover."""
+    if connection.in_atomic_block or connection.vendor != "postgresql":
+        return
+    alias, process, failovers = connection.alias, os.getpid(), _failovers.get(connection.alias, 0)
+    owner, seen = vars(connection).get("_postrider", (_IMPORTED_BY, failovers))
+    connection._postrider = process, failovers
+    if _pool_owners.get(alias, _IMPORTED_BY) != process:
+        _pool_owners[alias] = process
+        getattr(connection, "_connection_pools", {}).pop(alias, None)
+    if owner != process:
+        connection.connection = None  # Closing it would end the parent's session.
+    elif seen != failovers and connection.connection is not None:
+        connection.connection.close()  # A pool would otherwise keep it.
+        connection.close()

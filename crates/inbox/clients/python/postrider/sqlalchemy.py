@@ -1,21 +1,30 @@
 """Gives handlers an SQLAlchemy `Session` that is part of the inbox's transaction."""
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from threading import get_ident
 from typing import Any, ClassVar, NoReturn, cast
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, TextClause, text
 from sqlalchemy import Transaction as ConnectionTransaction
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
+from . import _sql, _watch
 from ._database import ATTEMPT_ENDED, unexpected
+from ._model import asks_to_exit
 from ._retry import log
 
 # The session's own commit() and rollback() then act on a savepoint.
 _JOIN: dict[str, Any] = {"join_transaction_mode": "create_savepoint"}
+
+#: The process that owns the connections of each pool.
+_owners: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+#: The pools of a parent process. An asyncpg connection that is collected would end the parent's session.
+_inherited: list[object] = []
 
 
 class Transaction:
@@ -72,10 +81,11 @@ class Database:
         if not isinstance(engine, Engine):
             raise unexpected("an Engine, or a sessionmaker or scoped_session that is bound to one", source)
         self._engine = engine
+        _leave_inherited_pool(engine)
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        with self._engine.connect() as connection:
+        with _guarding_pool(self._engine), self._engine.connect() as connection, _attached(connection):
             _require_transactions(connection)
             transaction = Transaction(connection, self._sessions)
             transaction._waiting = []
@@ -85,6 +95,36 @@ class Database:
 
     def release(self) -> None:
         pass
+
+
+def _leave_inherited_pool(engine: Engine) -> None:
+    """Gives a forked process a pool of its own, as SQLAlchemy's manual prescribes."""
+    if _owners.setdefault(engine.pool, os.getpid()) != os.getpid():
+        _inherited.append(engine.pool)
+        engine.dispose(close=False)
+        _owners[engine.pool] = os.getpid()
+
+
+@contextmanager
+def _guarding_pool(engine: Engine) -> Iterator[None]:
+    """Keeps the pool from handing out connections that are older than a fork or a failover."""
+    _leave_inherited_pool(engine)
+    try:
+        yield
+    except BaseException as error:
+        if _watch.has_expired() or _sql.is_from_standby(error):
+            # SQLAlchemy does this after a disconnect. Each connection is replaced at its next checkout.
+            engine.pool._invalidate(cast(Any, None))
+        raise
+
+
+@contextmanager
+def _attached(connection: Any) -> Iterator[None]:
+    _watch.attach(connection.connection.dbapi_connection)
+    try:
+        yield
+    finally:
+        _watch.attach(None)
 
 
 class _LentSession:
@@ -127,8 +167,11 @@ class _LentSession:
         del vars(session)["get_bind"]
         self._swap_options()
         try:
-            self._listeners(session)
-        except Exception:
+            with _watch.running_hooks():
+                self._listeners(session)
+        except BaseException as error:
+            if asks_to_exit(error):
+                raise
             log.exception("an after_commit listener failed after its message was committed")
         finally:
             self._swap_options()

@@ -11,10 +11,12 @@ from typing import Any
 
 import psycopg
 
-from . import _sql, _testing
+from . import _testing, _urls
 from ._database import Transaction, _Borrowed, as_psycopg, as_transaction, fetch_at_once, packages_of
-from ._model import Inbox, Message, Outcome
-from ._processor import Handler, Processor
+from ._model import Inbox, Limits, Message, Outcome, as_inbox
+from ._processor import Handler, _as_async, _Awaitable, _complete
+from ._runner import Runner
+from ._runtime import Runtime
 from ._testing import Event
 
 __all__ = ["Event", "deliver", "emitted", "install", "reset"]
@@ -41,23 +43,18 @@ def deliver(database: Any, inbox: Inbox | str, event: Event | Message, handler: 
     Any error is raised at once, after the handler's work has been rolled back.
     """
     job = _testing.new_job(event)
-    raised: list[Exception] = []
+    raised: list[BaseException] = []
 
     def observed(message: Message, argument: Any) -> object:
         try:
             return handler(message, argument)
-        except Exception as error:
+        except BaseException as error:
             raised.append(error)
             raise
 
-    processor = _WithoutHeartbeats(inbox, database=_Database(database))
-    processor._advance([job], observed)
+    runner = Runner(as_inbox(inbox), _Awaitable(_Database(database)), Limits(), None, Runtime())
+    _complete(runner.advance([job], _as_async(observed)))
     return _testing.outcome(job, raised)
-
-
-class _WithoutHeartbeats(Processor):
-    def _start_watching(self) -> None:
-        """Another thread must not use the test's connection."""
 
 
 def _fetch(database: Any, query: str) -> Any:
@@ -92,7 +89,7 @@ class _Psycopg(_Borrowed):
 @contextmanager
 def _in_psycopg(source: Any) -> Iterator[Transaction]:
     if isinstance(source, str):
-        with psycopg.connect(_sql.conninfo(source)) as connection:
+        with psycopg.connect(_urls.conninfo(source)) as connection:
             yield _Psycopg(connection)
     else:
         with as_psycopg(source, "a URL, a connection, a session, an engine or a Database").transaction():

@@ -10,7 +10,8 @@ from .._broker import Queue, Subscription
 from .._database import AsyncDatabase
 from .._job import Job
 from .._model import Inbox, Limits, OnOutcome
-from .._retry import Outage, explain
+from .._partitions import Partitions
+from .._retry import Outage
 from .._scheduler import Scheduler
 from .._status import Status
 from ._processor import Handler, Processor
@@ -32,6 +33,7 @@ async def consume(
     on_outcome: OnOutcome | None = None,
     retry_for: timedelta | None = None,
     status: Status | None = None,
+    partitions: int | None = None,
 ) -> None:
     """Handles each message of `queue` once, and each aggregate in order, until the task is cancelled.
 
@@ -39,9 +41,14 @@ async def consume(
     messages of its aggregate are stored behind it. Without it, a message that cannot be handled goes to the
     queue `<queue>.parked`. Up to `batch_size` messages that arrive within `batch_wait` seconds share a
     transaction. `status` shows whether the loop is consuming.
+
+    With `partitions`, the loop subscribes to `<queue>.0` and the following queues, and shares them with its
+    replicas. That requires `retry_for`.
     """
     new_scheduler = partial(Scheduler, workers, batch_size, batch_wait, prefetch, retry_for is not None)
-    source = Queue(amqp_url, queue, new_scheduler().prefetch)
+    source = Queue(
+        amqp_url, queue, new_scheduler().prefetch, Partitions(queue, partitions, retry_for is not None)
+    )
     outage = Outage(f"cannot consume from {queue}")
     processor = Processor(
         inbox,
@@ -56,12 +63,13 @@ async def consume(
     with processor._runner.reporter.consuming(status):
         # The retries go on whether or not the loop is subscribed.
         retries = {
-            asyncio.create_task(processor._retries.work(handler)) for _ in range(workers if retry_for else 0)
+            asyncio.create_task(_work_on_retries(processor, handler))
+            for _ in range(workers if retry_for else 0)
         }
         try:
             while True:
                 try:
-                    await _check(processor)
+                    await processor._in_task(processor._runner.check(partitions is not None))
                     await _subscribe(processor, handler, source, new_scheduler(), outage)
                 except Exception as error:
                     await asyncio.sleep(outage.delay_after(error))
@@ -70,14 +78,10 @@ async def consume(
             await processor.close()
 
 
-async def _check(processor: Processor) -> None:
-    status = processor._runner.reporter.status
-    try:
-        await processor.check()
-    except Exception as error:
-        status._set(processor, "database", explain(error))
-        raise
-    status._clear(processor)
+async def _work_on_retries(processor: Processor, handler: Handler) -> None:
+    while not processor._runtime.is_stopping():
+        # A handler or a callback can cancel the task in which it runs.
+        await asyncio.gather(processor._retries.work(handler), return_exceptions=True)
 
 
 async def _subscribe(
@@ -85,7 +89,8 @@ async def _subscribe(
 ) -> None:
     """Raises the error that ended the subscription."""
     loop = asyncio.get_running_loop()
-    status = processor._runner.reporter.status
+    runner = processor._runner
+    has_finished = False
     changed = asyncio.Event()
     tasks: set[asyncio.Task[None]] = set()
 
@@ -94,6 +99,8 @@ async def _subscribe(
         changed.set()
 
     def on_done(task: asyncio.Task[None]) -> None:
+        nonlocal has_finished
+        has_finished = True
         tasks.discard(task)
         changed.set()
 
@@ -102,23 +109,34 @@ async def _subscribe(
 
     async def work(jobs: list[Job]) -> None:
         try:
-            await processor._runner.advance(jobs, handler, park)
+            await runner.advance(jobs, handler, park)
         finally:
             if settled := scheduler.give_back(jobs):
                 subscription.acknowledge(settled)
                 outage.failures = 0
 
-    subscription = Subscription(queue, lambda item: loop.call_soon_threadsafe(receive, item), status)
+    subscription = Subscription(
+        queue,
+        scheduler.spare,
+        lambda item: loop.call_soon_threadsafe(receive, item),
+        runner.reporter.status,
+        runner.calls.watchdog.raise_if_stuck,
+    )
     try:
         while not (scheduler.finished and scheduler.error):
             taken = scheduler.take() if len(tasks) < scheduler.workers else math.inf
             if isinstance(taken, list):
                 tasks.add(task := asyncio.create_task(work(taken)))
                 task.add_done_callback(on_done)
+                has_finished = False
                 continue
-            timer = loop.call_later(min(taken, 60), changed.set)
+            if has_finished:
+                subscription.flush()
+                has_finished = False
+            timer = loop.call_later(taken, changed.set) if taken < math.inf else None
             await changed.wait()
-            timer.cancel()
+            if timer:
+                timer.cancel()
             changed.clear()
         raise scheduler.error
     finally:

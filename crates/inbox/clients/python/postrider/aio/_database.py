@@ -6,12 +6,12 @@ from importlib import import_module
 from typing import Any
 
 import psycopg
-from psycopg import AsyncClientCursor, AsyncConnection
+from psycopg import AsyncClientCursor, AsyncConnection, AsyncCursor
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from .. import _sql
-from .._database import AsyncTransaction, Lent, packages_of, unexpected
+from .. import _sql, _urls, _watch
+from .._database import AsyncTransaction, Lent, move_to_last_rows, packages_of, unexpected
 
 
 def as_psycopg(connection: Any, expected: str = "a psycopg 3 AsyncConnection") -> Any:
@@ -33,9 +33,24 @@ def as_transaction(connection: Any) -> AsyncTransaction:
 
 
 class _LentConnection(Lent, AsyncConnection[Any]):
+    _is_waiting = False
+
+    async def wait(self, *arguments: Any, **options: Any) -> Any:
+        self._is_waiting = True
+        try:
+            return await super().wait(*arguments, **options)
+        finally:
+            self._is_waiting = False
+
     async def close(self) -> None:
         if not self._returned:
             await super().close()
+
+
+def binding_cursor(connection: AsyncConnection[Any]) -> AsyncCursor[Any]:
+    """The connection's usual cursor, unless that would write the parameters into the statement."""
+    cursor = connection.cursor(row_factory=tuple_row)
+    return AsyncCursor(connection, row_factory=tuple_row) if isinstance(cursor, AsyncClientCursor) else cursor
 
 
 class _Borrowed:
@@ -45,7 +60,7 @@ class _Borrowed:
         self._connection = connection
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        async with self._connection.cursor(row_factory=tuple_row) as cursor:
+        async with binding_cursor(self._connection) as cursor:
             await cursor.execute(query, parameters)
             return (await cursor.fetchall())[0][0]
 
@@ -57,31 +72,44 @@ class _Borrowed:
 
 
 class _Pipelined(_Borrowed):
-    """Sends BEGIN, the setup and the first query in one round trip, which needs client-side binding."""
+    """Sends BEGIN in the same round trip as the setup."""
 
     _accepts_commit = True
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        cursor = AsyncClientCursor(self._connection, row_factory=tuple_row)
-        await cursor.execute(";".join(("begin", *setup, query)) if setup else query, parameters or None)
-        while cursor.nextset():
-            pass
-        return (await cursor.fetchall())[0][0] if cursor.rownumber is not None else None
+        return await fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
 
     @asynccontextmanager
     async def for_handler(self) -> AsyncIterator[Any]:
         lent = _LentConnection(self._connection)
         try:
+            _watch.attach(lent)
             yield lent
         finally:
             lent._returned = True
+            _watch.attach(self._connection)
+
+
+async def fetch_at_once(
+    connection: AsyncConnection[Any], query: str, parameters: Sequence[object], setup: Sequence[str]
+) -> Any:
+    """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
+    cursor: AsyncCursor[Any] = AsyncClientCursor(connection, row_factory=tuple_row)
+    if parameters and not isinstance(query, _sql.Inline):
+        if setup:
+            await cursor.execute(";".join(setup))
+        cursor = AsyncCursor(connection, row_factory=tuple_row)
+        await cursor.execute(query, parameters, prepare=False)
+    else:
+        await cursor.execute(";".join((*setup, query)), parameters or None)
+    return (await cursor.fetchall())[0][0] if move_to_last_rows(cursor) else None
 
 
 class Pool:
     """Opens psycopg connections as they are needed, and keeps them."""
 
     def __init__(self, url: str) -> None:
-        self._conninfo = _sql.conninfo(url)
+        self._conninfo = _urls.conninfo(url)
         self._open: set[AsyncConnection[Any]] = set()
         self._idle: list[AsyncConnection[Any]] = []
 
@@ -96,25 +124,25 @@ class Pool:
             )
             self._open.add(connection)
         try:
+            _watch.attach(connection)
             yield _Pipelined(connection)
             await connection.commit()
         except Exception as error:
             if isinstance(error, psycopg.Error) and not _sql.is_conflict(error):
-                # After a failover, the same address may lead to another server. The idle connections have
-                # probably been lost too, and each would cost a try.
-                suspects, self._idle = [connection, *self._idle], []
-                for suspect in suspects:
-                    self._open.discard(suspect)
-                    await suspect.close()
+                await connection.close()  # After a failover, the same address may lead to another server.
             else:
                 await connection.rollback()
             raise
         finally:
-            if connection.info.transaction_status == TransactionStatus.IDLE:
+            _watch.attach(None)
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE and not _watch.has_expired():
                 self._idle.append(connection)
             else:
-                self._open.discard(connection)
-                await connection.close()
+                # The idle connections have probably been lost too, and each would cost a try.
+                suspects, self._idle = [connection, *self._idle], []
+                for suspect in suspects:
+                    self._open.discard(suspect)
+                    await suspect.close()
 
     async def close(self) -> None:
         connections, self._open, self._idle = self._open, set(), []

@@ -6,11 +6,10 @@ from typing import Any
 from uuid import UUID
 
 from psycopg import AsyncConnection
-from psycopg.rows import tuple_row
 
 from .. import _events, _sql
 from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
-from ._database import as_psycopg, as_transaction
+from ._database import as_psycopg, as_transaction, binding_cursor
 
 
 async def emit(
@@ -135,7 +134,7 @@ async def begin(
 
 
 async def _fetch(connection: AsyncConnection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
-    async with connection.cursor(row_factory=tuple_row) as cursor:
+    async with binding_cursor(connection) as cursor:
         await cursor.execute(*statement)
         (row,) = await cursor.fetchall()
-        return row
+        return tuple(row)

@@ -7,14 +7,15 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from .._calls import HEARTBEAT
 from .._database import AsyncDatabase, require_database
 from .._deferrals import Deferrals
 from .._due import Retries
+from .._forks import PerProcess
 from .._job import Job
 from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
 from .._runner import Runner
-from .._runtime import Runtime
+from .._runtime import Runtime, Work
+from .._watch import Watch
 from ._database import Pool
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
@@ -44,16 +45,16 @@ class Processor:
     ) -> None:
         if (database is None) == (database_url is None):
             raise TypeError("pass either database_url or database")
-        self.inbox = as_inbox(inbox)
-        self._database = database or Pool(database_url or "")
-        require_database(self._database, "postrider.aio.sqlalchemy.Database or the like")
-        self._runtime = _Tasks(self)
-        self._runner = runner = Runner(
-            self.inbox, self._database, limits or Limits(), on_outcome, self._runtime, retry_for, queue
-        )
-        self._due = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
-        self._lock = asyncio.Lock()
-        self._watcher: asyncio.Task[None] | None = None
+        if database is not None:
+            require_database(database, "postrider.aio.sqlalchemy.Database or the like")
+        self.inbox = named = as_inbox(inbox)
+
+        def new_state() -> _State:
+            chosen, runtime = database or Pool(database_url or ""), _Tasks()
+            runner = Runner(named, chosen, limits or Limits(), on_outcome, runtime, retry_for, queue)
+            return _State(chosen, runtime, runner)
+
+        self._state = PerProcess(new_state)
 
     async def process(self, message: Message, handler: Handler) -> Outcome:
         """Returns when the message may be acknowledged, or raises `RejectedError`.
@@ -62,11 +63,12 @@ class Processor:
         `retry_for`, it returns "deferred" instead of raising or waiting for a retry.
         """
         job = Job(with_original_route(message))
-        async with self._lock:
+        async with self._state.get().lock:
             try:
                 while True:
                     await self._in_task(self._runner.advance([job], handler))
                     if job.done:
+                        await self._warn_of_stranded()
                         return job.verdict()
                     await asyncio.sleep(job.due - time.monotonic())
             except asyncio.CancelledError:
@@ -79,26 +81,45 @@ class Processor:
         Call it about once a second. It can run at the same time as `process`. If the database is unusable,
         it logs a warning and returns, unless it has begun a retry.
         """
-        return await self._in_task(self._retries.run_due(handler))
+        count = await self._in_task(self._retries.run_due(handler))
+        if self._retries.database_works:
+            await self._warn_of_stranded()
+        return count
 
     async def check(self) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
-        async with self._lock:
-            await self._runner.attempt.check()
+        async with self._state.get().lock:
+            await self._in_task(self._runner.check())
 
     async def close(self) -> None:
         """Closes the processor's own connections, which rolls back an open transaction."""
-        if self._watcher:
-            self._watcher.cancel()
-            await asyncio.wait([self._watcher])
-        if isinstance(self._database, Pool):
-            await self._database.close()
+        state = self._state.get()
+        state.runner.calls.watchdog.close()
+        # A driver can turn a cancellation into another wait, or into an error that a heartbeat survives.
+        while tasks := {task for task in state.runtime.background if not task.done()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=0.5)
+        if isinstance(state.database, Pool):
+            await state.database.close()
+
+    @property
+    def _runner(self) -> Runner:
+        return self._state.get().runner
+
+    @property
+    def _runtime(self) -> "_Tasks":
+        return self._state.get().runtime
 
     @property
     def _retries(self) -> Retries:
-        if not self._due:
+        if not (retries := self._state.get().retries):
             raise RuntimeError("this processor has no retries to run: create it with retry_for")
-        return self._due
+        return retries
+
+    async def _warn_of_stranded(self) -> None:
+        if not self._runner.startup.has_looked:
+            await self._in_task(self._runner.startup.warn_of_stranded())
 
     async def _in_task(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Runs attempts in a task of their own, so that they can tell the caller's cancellation."""
@@ -122,21 +143,23 @@ class Processor:
     async def _abandon(self, jobs: list[Job]) -> None:
         await self._runtime.clean_up(self._runner.abandon(jobs))
 
-    def _start_watching(self) -> None:
-        if not self._watcher or self._watcher.done():
-            self._watcher = asyncio.create_task(self._watch())
 
-    async def _watch(self) -> None:
-        """Sends heartbeats during slow attempts. The task ends when the processor is idle."""
-        while self._runner.calls.running:
-            await asyncio.sleep(HEARTBEAT)
-            if self._runner.calls.is_slow():
-                await self._runner.calls.heartbeat()
+class _State:
+    """The parts of a processor that a forked process must not share."""
+
+    def __init__(self, database: AsyncDatabase, runtime: "_Tasks", runner: Runner) -> None:
+        self.database = database
+        self.runtime = runtime
+        self.runner = runner
+        self.retries = Retries(runner, runner.store) if isinstance(runner.store, Deferrals) else None
+        self.lock = asyncio.Lock()
 
 
 class _Tasks(Runtime):
-    def __init__(self, processor: Processor) -> None:
-        self._processor = processor
+    idle_timeout = 20
+
+    def __init__(self) -> None:
+        self.background: set[asyncio.Task[None]] = set()
         #: How many callers are cancelling their attempts. `Task.cancelling` cannot tell, because on Python
         #: 3.11 it stays set after a failure in a handler's `TaskGroup`.
         self.cancellations = 0
@@ -151,5 +174,18 @@ class _Tasks(Runtime):
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(work, 5)
 
-    def start_heartbeats(self) -> None:
-        self._processor._start_watching()
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def spawn(self, name: str, work: Work) -> asyncio.Task[None]:
+        task = asyncio.create_task(work(), name=name)
+        self.background.add(task)
+        task.add_done_callback(self.background.discard)
+        return task
+
+    def caller(self) -> object:
+        return asyncio.current_task()
+
+    def interrupt(self, watch: Watch) -> bool:
+        watch.cancellations += 1
+        return bool(watch.caller.cancel())

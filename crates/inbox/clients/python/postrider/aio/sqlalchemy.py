@@ -72,13 +72,16 @@ class Database:
             expected = "an AsyncEngine, or an async_sessionmaker or async_scoped_session that is bound to one"
             raise unexpected(expected, source)
         self._engine = engine
+        blocking._leave_inherited_pool(engine.sync_engine)
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Transaction]:
-        async with self._engine.connect() as connection:
-            await connection.run_sync(blocking._require_transactions)
-            transaction = Transaction(connection, self._sessions)
-            transaction._waiting = []
-            async with connection.begin():
-                yield transaction
-            await connection.run_sync(blocking._after_commit, transaction._waiting)
+        with blocking._guarding_pool(self._engine.sync_engine):
+            async with self._engine.connect() as connection:
+                with blocking._attached(connection.sync_connection):
+                    await connection.run_sync(blocking._require_transactions)
+                    transaction = Transaction(connection, self._sessions)
+                    transaction._waiting = []
+                    async with connection.begin():
+                        yield transaction
+                    await connection.run_sync(blocking._after_commit, transaction._waiting)

@@ -9,16 +9,15 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
-from psycopg import AsyncClientCursor, AsyncConnection
-from psycopg.rows import tuple_row
+from psycopg import AsyncConnection
 
-from .. import _sql, _testing
+from .. import _testing, _urls
 from .._database import AsyncTransaction, packages_of
 from .._model import Inbox, Limits, Message, Outcome, as_inbox
 from .._runner import Runner
 from .._runtime import Runtime
 from .._testing import Event
-from ._database import _Borrowed, as_psycopg
+from ._database import _Borrowed, as_psycopg, fetch_at_once
 from ._processor import Handler
 
 __all__ = ["Event", "deliver", "emitted", "install", "reset"]
@@ -45,12 +44,12 @@ async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, han
     Any error is raised at once, after the handler's work has been rolled back.
     """
     job = _testing.new_job(event)
-    raised: list[Exception] = []
+    raised: list[BaseException] = []
 
     async def observed(message: Message, argument: Any) -> None:
         try:
             await handler(message, argument)
-        except Exception as error:
+        except BaseException as error:
             raised.append(error)
             raise
 
@@ -81,17 +80,13 @@ class _Database:
 
 class _Psycopg(_Borrowed):
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        cursor = AsyncClientCursor(self._connection, row_factory=tuple_row)
-        for statement in setup:
-            await cursor.execute(statement)
-        await cursor.execute(query, parameters or None)
-        return (await cursor.fetchall())[0][0] if cursor.rownumber is not None else None
+        return await fetch_at_once(self._connection, query, parameters, setup)
 
 
 @asynccontextmanager
 async def _in_psycopg(source: Any) -> AsyncIterator[AsyncTransaction]:
     if isinstance(source, str):
-        async with await AsyncConnection.connect(_sql.conninfo(source)) as connection:
+        async with await AsyncConnection.connect(_urls.conninfo(source)) as connection:
             yield _Psycopg(connection)
     else:
         expected = "a URL, an asynchronous connection, session or engine, or a Database"

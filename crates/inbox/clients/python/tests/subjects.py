@@ -1,0 +1,104 @@
+"""A processor on each kind of connection, behind one blocking interface."""
+
+import asyncio
+import unittest
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import timedelta
+from typing import Any
+from uuid import uuid4
+
+from django.db import connections
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.ext.asyncio import create_async_engine
+from test_adapters import URL
+
+import postrider.aio.sqlalchemy
+import postrider.django
+import postrider.sqlalchemy
+from postrider import Limits, Message, aio
+
+KINDS = ("psycopg", "asyncio", "django", "django pool", "sqlalchemy", "asyncpg", "sqlalchemy asyncio")
+
+
+class Subject(ExitStack):
+    """`pool` has options for SQLAlchemy's engine."""
+
+    def __init__(self, kind: str, url: str = URL, timeout: float = 30, **pool: Any) -> None:
+        super().__init__()
+        self.kind, self.consumer = kind, str(uuid4())
+        self.api: Any = aio if "async" in kind else postrider
+        self.loop = asyncio.new_event_loop()
+        self.callback(self.loop.close)
+        self.on_outcome: Callable[[], object] = lambda: None
+        database = self._open(url, pool)
+        self.processor = self.api.Processor(
+            self.consumer,
+            None if database else url,
+            Limits(statement_timeout=timeout),
+            database=database,
+            on_outcome=lambda *_: self.on_outcome(),
+            retry_for=timedelta(days=1),
+        )
+        self.callback(lambda: self.finish(self.processor.close()))
+
+    def _open(self, url: str, pool: dict[str, Any]) -> object:
+        parsed = make_url(url)
+        if self.kind in ("psycopg", "asyncio"):
+            return None
+        if "django" in self.kind:
+            default = connections.settings["default"]
+            options = default["OPTIONS"] | {"port": parsed.port, "sslmode": "disable"}
+            options |= {"pool": {"min_size": 3}} if "pool" in self.kind else {}
+            alias = f"{self.kind} subject"
+            connections.settings[alias] = default | {"OPTIONS": options, "NAME": parsed.database}
+            connections[alias] = connections.create_connection(alias)
+            self.callback(connections[alias].close_pool)
+            self.callback(connections.close_all)
+            return postrider.django.Database(alias)
+        driver, plain = ("asyncpg", "ssl") if self.kind == "asyncpg" else ("psycopg", "sslmode")
+        parsed = parsed.set(drivername=f"postgresql+{driver}", query={plain: "disable"})
+        self.engine: Any = (create_async_engine if self.api is aio else create_engine)(parsed, **pool)
+        self.callback(lambda: self.finish(self.engine.dispose()))
+        return self.api.sqlalchemy.Database(self.engine)
+
+    def finish(self, result: Any) -> Any:
+        return self.loop.run_until_complete(result) if self.api is aio else result
+
+    def execute(self, database: Any, query: str) -> Any:
+        if hasattr(database, "cursor"):
+            return database.cursor().execute(query)
+        return database.execute(text(query))
+
+    def process(self, *queries: str, then: Callable[[Any], Any] | None = None, body: bytes = b"") -> Any:
+        """Processes a new message with a handler that runs the queries."""
+
+        def handle(_: Message, database: Any) -> None:
+            for query in queries:
+                self.execute(database, query)
+            if then:
+                then(database)
+
+        async def handle_async(_: Message, database: Any) -> None:
+            for query in queries:
+                await self.execute(database, query)
+            if then:
+                await then(database)
+
+        handler = handle_async if self.api is aio else handle
+        return self.finish(self.processor.process(Message(str(uuid4()), body), handler))
+
+
+def for_each(test: unittest.TestCase, check: Callable[[str], None], kinds: Sequence[str] = KINDS) -> None:
+    """Checks all kinds at the same time, because they mostly wait."""
+    threads = ThreadPoolExecutor(len(kinds))
+    for kind, future in [(kind, threads.submit(check, kind)) for kind in kinds]:
+        with test.subTest(kind):
+            future.result(60)
+    threads.shutdown(wait=False)
+
+
+# The set of aliases must not change while threads iterate over it.
+for _kind in ("django", "django pool"):
+    connections.settings[f"{_kind} subject"] = connections.settings["default"]

@@ -1,0 +1,106 @@
+"""Needs DATABASE_URL: a fresh database with the outbox and the inbox."""
+
+import logging
+import os
+import threading
+import time
+import unittest
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from proxy import Proxy
+from subjects import KINDS, Subject, for_each
+from test_adapters import URL, message
+
+from postrider import Limits, Processor, Transaction
+from postrider._database import Pool
+
+SQLALCHEMY = ("sqlalchemy", "asyncpg", "sqlalchemy asyncio")
+
+
+@patch.multiple("postrider._watchdog", TICK=0.1, GRACE=1, _SLOW=0.2)
+@patch("postrider._heartbeats.INTERVAL", 0.2)
+@patch.dict(os.environ, PGSSLMODE="disable")
+class Deadlines(unittest.TestCase):
+    def setUp(self) -> None:
+        logging.disable()
+        self.addCleanup(logging.disable, logging.NOTSET)
+
+    def expect_recovery(self, at: bytes, kinds: Any = KINDS, lingers: bool = True, **options: Any) -> None:
+        def check(kind: str) -> None:
+            with closing(Proxy(URL)) as proxy, Subject(kind, proxy.url, **{"timeout": 0.5} | options) as it:
+                self.assertEqual(it.process(), "process")
+                if kind in SQLALCHEMY:
+                    for idle in [it.finish(it.engine.connect()) for _ in range(4)]:
+                        it.finish(idle.close())
+                status = it.processor._runner.reporter.status
+                proxy.cut_at, proxy.lingers = at, lingers
+                with patch.object(status, "_set", wraps=status._set) as reported:
+                    # A failed attempt would have deferred the message.
+                    self.assertEqual(it.process("select 'in the handler'"), "process")
+                self.assertEqual(proxy.cuts, 1)
+                self.assertEqual({call.args[1] for call in reported.call_args_list}, {"database"})
+                self.assertLessEqual(proxy.used_while_silent, 2, "only the attempt and a heartbeat may wait")
+
+        for_each(self, check, kinds)
+
+    def test_silence_of_idle_connections(self) -> None:
+        self.expect_recovery(b"\0")
+
+    def test_silence_during_the_check_of_a_pool(self) -> None:
+        self.expect_recovery(b"\0", SQLALCHEMY, pool_pre_ping=True)
+
+    def test_silence_in_a_handler_whose_session_lingers(self) -> None:
+        self.expect_recovery(b"in the handler")
+
+    def test_silence_in_a_handler_whose_session_is_gone(self) -> None:
+        self.expect_recovery(b"in the handler", lingers=False)
+
+    def test_silence_at_the_commit_without_a_statement_timeout(self) -> None:
+        self.expect_recovery(b"close postrider_guard", ("psycopg", "asyncio"), lingers=False, timeout=0)
+
+    def test_a_handler_may_take_longer_than_the_deadline(self) -> None:
+        def check(kind: str) -> None:
+            # This pool has no connection for heartbeats.
+            pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1} if kind == "sqlalchemy" else {}
+            with Subject(kind, URL, 0.5, **pool) as subject:
+                outcome = subject.process("set local statement_timeout = 0", "select pg_sleep(2.5)")
+                self.assertEqual(outcome, "process")
+
+        for_each(self, check)
+
+    def test_a_handler_may_read_a_stream_slowly(self) -> None:
+        def read(database: Any) -> None:
+            for _ in database.cursor().stream("select generate_series(1, 5)"):
+                time.sleep(0.5)
+
+        with Subject("psycopg", timeout=0.5) as subject:
+            self.assertEqual(subject.process(then=read), "process")
+
+    def test_a_wait_that_cannot_be_ended_gives_up_the_subscription_until_it_ends(self) -> None:
+        connected = threading.Event()
+
+        class Hanging(Pool):
+            @contextmanager
+            def transaction(self) -> Iterator[Transaction]:
+                connected.wait(60)
+                with super().transaction() as transaction:
+                    yield transaction
+
+        with closing(
+            Processor("c", limits=Limits(statement_timeout=0.5), database=Hanging(URL))
+        ) as processor:
+            runner = processor._runner
+            thread = threading.Thread(target=processor.process, args=(message(), lambda *_: None))
+            thread.start()
+            with self.assertRaisesRegex(TimeoutError, "left to other consumers"):
+                while thread.is_alive():
+                    runner.calls.watchdog.raise_if_stuck()
+                    time.sleep(0.05)
+            self.assertEqual(runner.reporter.status.reason, "database")
+            connected.set()
+            thread.join()
+            processor.check()
+            self.assertNotEqual(runner.reporter.status.reason, "database")
