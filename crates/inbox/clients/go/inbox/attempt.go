@@ -7,13 +7,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 )
 
 // For how long batches take turns after one of them had a conflict.
 const turns = 30 * time.Second
+
+// How often an interruption of one message's handler counts as an outage. A handler that rolls back and then runs a slow
+// statement looks like one whose session has vanished, and must not be repeated for ever.
+const freeInterruptions = 3
 
 // The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
 var interference = []string{"55P03", "57014", "42P07"}
@@ -38,7 +41,7 @@ type jobResult struct {
 func (a *attempt[T]) check(ctx context.Context) error {
 	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.store.inOrder())
 	if err == nil {
-		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, session) error { return errRollback })
+		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, *watched) error { return errRollback })
 	}
 	if errors.Is(err, errRollback) {
 		return nil
@@ -97,14 +100,16 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	var p progress
 	until := a.turnsUntil.Load()
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
-	err = a.claimAnd(ctx, c, &p, takeTurn, func(argument T, s session) error {
+	err = a.claimAnd(ctx, c, &p, takeTurn, func(argument T, t *watched) error {
 		a.reporter.problems.clear(first)
-		return p.handleAll(ctx, s, a.inbox, c.inOrder, jobs, func(j *job) error {
-			lent, takeBack := lend(argument, s)
+		return p.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
+			t.enter(phaseHandler)
+			lent, takeBack := lend(argument, t.session)
 			defer takeBack()
-			return a.call(ctx, handler, j.message, lent)
+			return a.call(t, handler, j.message, lent)
 		})
 	})
+	unanswered, _ := err.(*unansweredError)
 	switch {
 	case err == nil:
 		results := make([]jobResult, len(p.verdicts))
@@ -114,6 +119,14 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 		return results, nil
 	case ctx.Err() != nil:
 		return nil, err
+	case unanswered != nil:
+		if unanswered.inHandler {
+			first.interruptions++
+		}
+		if !unanswered.inHandler || first.interruptions <= freeInterruptions {
+			return nil, err
+		}
+		p.failure, p.lost = err, true
 	case p.failure != nil:
 	case len(jobs) > 1 && jobs[1].tried:
 		a.split(err)
@@ -121,8 +134,7 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	case len(p.verdicts) == 0 || p.verdicts[0] != Process:
 		return nil, err
 	default: // The commit failed.
-		code := sqlstate(err)
-		p.failure, p.lost = err, code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P")
+		p.failure, p.lost = err, isDisconnection(err)
 	}
 	j, r := jobs[len(p.verdicts)-1], afterHandler(p.failure, p.lost)
 	if j != first && r.kind == kindFailed && slices.Contains(interference, sqlstate(r.err)) {
@@ -143,36 +155,52 @@ func (a *attempt[T]) claimOf(j *job) (claim, error) {
 }
 
 // claimAnd claims a message in a new transaction and calls work.
-func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTurn bool, work func(T, session) error) error {
-	for {
+func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTurn bool, work func(T, *watched) error) error {
+	for readOnly := false; ; *p = (progress{}) {
 		readCommitted := a.fallbacks.readCommitted.Load()
-		err := a.database(ctx, func(argument T, s session) error {
-			// database/sql needs a round trip for each statement of the setup.
-			_, isSQL := s.(sqlSession)
-			*p = progress{oneCall: isSQL && !a.fallbacks.avoidOneCall.Load() && !readCommitted && !takeTurn}
-			source, setup := anyIsolation, []string(nil)
-			if p.oneCall {
-				source = fmt.Sprintf("postrider.inbox_guard(%d, %d)", a.process, a.timeout())
-			} else {
-				setup = a.setup(readCommitted)
-				if takeTurn {
-					// This waits for the consumer's other batches that have taken the lock, in any process.
-					setup = append(setup, fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer))
-				}
-				setup = append(setup, guard...)
-			}
-			verdict, err := s.fetch(ctx, setup, a.inbox.claimStatement(c, source))
+		// database/sql needs a round trip for each statement of the setup.
+		p.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
+		err := supervise(ctx, a.watchdog, a.database, func(argument T, t *watched) error {
+			*p = progress{oneCall: p.oneCall} // A Database may repeat its transaction.
+			verdict, err := t.fetch(a.opening(t, c, p.oneCall, readCommitted, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
 			p.verdicts = append(p.verdicts, Verdict(verdict))
-			return work(argument, s)
+			return work(argument, t)
 		})
-		if err == nil || len(p.verdicts) > 0 || !a.fallbacks.adapt(err, p.oneCall, readCommitted) {
+		switch {
+		case err == nil || len(p.verdicts) > 0 || isRefusal(err):
+			return err
+		case p.oneCall && sqlstate(err) == "25006":
+			// A function cannot override a role's default. A standby raises the same error, but only for a while.
+			setting, err := a.fetch(ctx, "select current_setting('default_transaction_read_only')")
+			if err != nil {
+				return err
+			}
+			a.fallbacks.avoidOneCall.Store(setting == "on")
+			readOnly = true
+		case !a.fallbacks.adapt(err, p.oneCall, readCommitted):
 			return err
 		}
-		*p = progress{}
 	}
+}
+
+// opening returns the statements that prepare a transaction for a handler and make its first claim.
+func (a *attempt[T]) opening(t *watched, c claim, oneCall, readCommitted, takeTurn bool) (setup []statement, query statement) {
+	if oneCall {
+		query = a.inbox.claimStatement(c, fmt.Sprintf("postrider.inbox_guard(%d, %d)", a.process, a.timeout()))
+		query.arguments = append(query.arguments, t.key)
+		query.text += fmt.Sprintf(", pg_advisory_xact_lock_shared($%d::bigint)", len(query.arguments))
+		return nil, query
+	}
+	setup = a.setup(t, readCommitted, 0)
+	if takeTurn {
+		// This waits for the consumer's other batches that have taken the lock, in any process.
+		lock := fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer)
+		setup = append(setup, statement{text: lock})
+	}
+	return append(setup, guard...), a.inbox.claimStatement(c, anyIsolation)
 }
 
 // split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -15,51 +14,36 @@ import (
 
 // brokers are the addresses of one RabbitMQ cluster.
 type brokers struct {
-	urls []string
+	urls  []string
+	limit time.Duration // For each request.
 	// The index of the URL to try first.
 	next atomic.Int32
 }
 
-var urlSeparator = regexp.MustCompile(`,\s*(amqps?://)`)
-
-func newBrokers(config Config) (*brokers, error) {
-	urls := strings.Split(urlSeparator.ReplaceAllString(config.AMQPURL, "\n$1"), "\n")
-	for _, url := range urls {
-		// The parser's own error could contain the password.
-		if _, err := amqp.ParseURI(url); err != nil || config.Queue == "" {
-			return nil, errors.New("AMQPURL must be a valid amqp:// or amqps:// URL, and Queue must not be empty")
-		}
+func newBrokers(config Config, limit time.Duration) (*brokers, error) {
+	urls, err := splitAMQPURLs(config.AMQPURL)
+	if err != nil {
+		return nil, fmt.Errorf("AMQPURL is not valid: %w", err)
 	}
-	return &brokers{urls: urls}, nil
+	if config.Queue == "" {
+		return nil, errors.New("the setting Queue must not be empty")
+	}
+	return &brokers{urls: urls, limit: limit}, nil
 }
 
-// connect tries each broker, beginning with the one that worked last.
-func (b *brokers) connect() (connection *amqp.Connection, err error) {
+// withLink connects to a broker, beginning with the one that worked last, and closes the link when use returns.
+func (b *brokers) withLink(ctx context.Context, use func(*link) error) (err error) {
 	first := int(b.next.Load())
 	for offset := range b.urls {
 		index := (first + offset) % len(b.urls)
-		// This heartbeat detects a silent broker within 24 seconds. The URL can override it.
-		config := amqp.Config{Heartbeat: 8 * time.Second, Dial: amqp.DefaultDial(10 * time.Second)}
-		if connection, err = amqp.DialConfig(b.urls[index], config); err == nil {
+		var l *link
+		if l, err = dial(ctx, b.urls[index], b.limit); err == nil {
 			b.next.Store(int32(index))
-			break
+			defer l.close()
+			return use(l)
 		}
 	}
-	return connection, err
-}
-
-// withChannel opens a connection with one channel, and closes it when use returns.
-func (b *brokers) withChannel(use func(*amqp.Channel) error) error {
-	connection, err := b.connect()
-	if err != nil {
-		return err
-	}
-	defer func() { _ = connection.CloseDeadline(time.Now().Add(5 * time.Second)) }()
-	channel, err := connection.Channel()
-	if err != nil {
-		return err
-	}
-	return use(channel)
+	return err
 }
 
 // park publishes to the parking queue and waits for the confirm. It uses a separate connection, so that a
@@ -68,7 +52,9 @@ func (b *brokers) park(ctx context.Context, queue string, message amqp.Publishin
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	queue += ".parked"
-	return b.withChannel(func(channel *amqp.Channel) error {
+	return b.withLink(ctx, func(l *link) error {
+		defer context.AfterFunc(ctx, l.cut)()
+		channel := l.channel
 		closed := channel.NotifyClose(make(chan *amqp.Error, 1))
 		returned := channel.NotifyReturn(make(chan amqp.Return, 1))
 		if err := channel.Confirm(false); err != nil {

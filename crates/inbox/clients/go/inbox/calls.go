@@ -1,74 +1,63 @@
 package inbox
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
-	"sync"
 	"time"
+
+	"go.opentelemetry.io/otel/trace"
 )
 
-// postrider.inbox_heartbeat allows 20 seconds.
-const heartbeatInterval = 3 * time.Second
+// The server ends a short transaction whose client has been silent for this long.
+const shortIdleLimit = 20 * time.Second
 
-// calls runs the library's short transactions, and the heartbeats that show other processes that this one is alive.
+// calls runs the library's short transactions.
 type calls struct {
 	inbox     Inbox
 	config    Options
-	transact  func(ctx context.Context, work func(session) error) error
+	transact  func(ctx context.Context, work func(*watched) error) error
+	ownPool   bool
 	process   int32
 	fallbacks fallbacks
-	heartbeat sync.Mutex
-}
-
-// watch sends heartbeats during a slow attempt. They show that this process is alive, and end the sessions of a
-// frozen one that blocks it.
-func (c *calls) watch(ctx context.Context) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	timer := time.AfterFunc(time.Second, func() {
-		for ; ctx.Err() == nil; sleep(ctx, heartbeatInterval) {
-			if c.heartbeat.TryLock() {
-				c.beat(ctx)
-				c.heartbeat.Unlock()
-			}
-		}
-	})
-	return func() {
-		timer.Stop()
-		cancel()
-	}
-}
-
-func (c *calls) beat(ctx context.Context) {
-	const query = "select count(pg_terminate_backend(pid))::text from postrider.inbox_heartbeat($1) as pid"
-	if ended, err := c.fetch(ctx, query, c.process); err == nil && ended != "0" {
-		c.config.Logger.Warn("terminated " + ended + " database sessions of a frozen consumer")
-	} else if ctx.Err() == nil && c.fallbacks.optional("inbox_heartbeat", err) != nil {
-		c.config.Logger.Warn("cannot check for frozen consumers", "error", err)
-	}
+	watchdog  *watchdog
 }
 
 // fetch runs a query in a transaction of its own.
 func (c *calls) fetch(ctx context.Context, query string, arguments ...any) (value string, err error) {
-	err = c.transact(ctx, func(s session) (err error) {
-		value, err = s.fetch(ctx, c.setup(true), statement{query, arguments})
+	err = c.transact(ctx, func(t *watched) (err error) {
+		value, err = t.fetch(c.setup(t, true, shortIdleLimit), statement{query, arguments})
 		return err
 	})
 	return value, err
 }
 
-// setup overrides the role's defaults, locally so that a pooler can be used, and names the process.
-func (c *calls) setup(readCommitted bool) []string {
+// setup overrides the role's defaults, locally so that a pooler can be used, and names the process and the transaction.
+func (c *calls) setup(t *watched, readCommitted bool, idleLimit time.Duration) []statement {
 	mode := "set transaction read write"
 	if readCommitted {
 		mode = "set transaction isolation level read committed read write"
 	}
-	return []string{mode, fmt.Sprintf(`select set_config('statement_timeout', '%d', true),
-		set_config('lock_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '0', true),
-		pg_advisory_xact_lock_shared(1886352244, %d)::text`, c.timeout(), c.process)}
+	settings := fmt.Sprintf(`select set_config('statement_timeout', '%d', true),
+		set_config('lock_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '%d', true),
+		pg_advisory_xact_lock_shared(1886352244, %d)::text, pg_advisory_xact_lock_shared($1::bigint)::text`,
+		c.timeout(), idleLimit.Milliseconds(), c.process)
+	return []statement{{text: mode}, {settings, []any{t.key}}}
 }
 
 // timeout returns the time limit of a statement in milliseconds.
 func (c *calls) timeout() int64 {
 	return min(c.config.StatementTimeout.Milliseconds(), math.MaxInt32)
+}
+
+// deadline returns how long the library waits for a server that shows no sign of life.
+func (c *calls) deadline() time.Duration {
+	return cmp.Or(time.Duration(c.timeout())*time.Millisecond, defaultStatementTimeout) + 5*time.Second
+}
+
+// untraced returns a context whose span is not sampled, so that an instrumented driver records no spans under it.
+func untraced(ctx context.Context) context.Context {
+	config := trace.SpanContextConfig{TraceID: trace.TraceID{1}, SpanID: trace.SpanID{1}}
+	return trace.ContextWithSpanContext(ctx, trace.NewSpanContext(config))
 }

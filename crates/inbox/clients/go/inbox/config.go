@@ -7,6 +7,8 @@ import (
 	"time"
 )
 
+const defaultStatementTimeout = 30 * time.Second
+
 // Config configures a consumer. A [Processor] ignores AMQPURL and Prefetch.
 type Config struct {
 	DatabaseURL string
@@ -29,7 +31,7 @@ type Config struct {
 }
 
 // Options is a [Config] with further settings. It may gain fields, so name them in a literal. A processor ignores
-// the workers and the batches.
+// the partitions, the workers and the batches.
 type Options struct {
 	Config
 
@@ -37,6 +39,9 @@ type Options struct {
 	// with the later messages of its aggregate, and is retried for this long. It then stops and waits for an
 	// operator. Nothing is parked, and Attempts and EarlyWait do not apply. The default of zero turns this off.
 	RetryFor time.Duration
+	// Partitions is the number that was given to `postrider queue declare --partitions`. The consumer then subscribes
+	// to all partitions of Queue, and RabbitMQ spreads them over the replicas. It needs RetryFor.
+	Partitions int
 	// Workers is how many aggregates are handled concurrently, each on its own connection. The default is 1.
 	Workers int
 	// BatchSize is how many messages may share a transaction. The default is 1.
@@ -65,7 +70,7 @@ func (c Options) withDefaults() Options {
 	c.BatchWait = cmp.Or(c.BatchWait, 10*time.Millisecond)
 	c.Attempts = cmp.Or(c.Attempts, 8)
 	c.EarlyWait = cmp.Or(c.EarlyWait, 5*time.Second)
-	c.StatementTimeout = max(0, cmp.Or(c.StatementTimeout, 30*time.Second))
-	c.Logger = cmp.Or(c.Logger, slog.Default())
+	c.StatementTimeout = max(0, cmp.Or(c.StatementTimeout, defaultStatementTimeout))
+	c.Logger = slog.New(protectedLog{cmp.Or(c.Logger, slog.Default()).Handler()})
 	return c
 }

@@ -2,9 +2,6 @@ package inbox
 
 import (
 	"context"
-	"errors"
-	"fmt"
-	"sync"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -23,51 +20,42 @@ func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) erro
 
 // ConsumeWith is like [Inbox.Consume], with more options and all properties of each message.
 func (i Inbox) ConsumeWith(ctx context.Context, handler HandlerOf[pgx.Tx], options Options) error {
-	connections, err := newPool(options.DatabaseURL, options.Workers)
+	connections, err := newPool(options.Config, options.Workers)
 	if err != nil {
 		return err
 	}
 	defer connections.close()
-	return consume(ctx, i, connections.transact, handler, options)
+	return consume(ctx, i, connections, handler, options)
 }
 
 // ConsumeIn is like [Inbox.ConsumeWith], but the application supplies the transactions. It ignores DatabaseURL.
 func ConsumeIn[T any](ctx context.Context, inbox Inbox, database Database[T], handler HandlerOf[T], options Options) error {
-	return consume(ctx, inbox, database.transact, handler, options)
+	return consume(ctx, inbox, database, handler, options)
 }
 
-func consume[T any](ctx context.Context, inbox Inbox, transact transactor[T], handler HandlerOf[T], config Options) error {
-	brokers, err := newBrokers(config.Config)
+func consume[T any](ctx context.Context, inbox Inbox, database transactor[T], handler HandlerOf[T], config Options) error {
+	r, err := newRunner(inbox, database, config)
 	if err != nil {
 		return err
 	}
-	r, err := newRunner(inbox, transact, config)
+	brokers, err := newBrokers(config.Config, r.deadline())
 	if err != nil {
 		return err
 	}
-	c := &consumer[T]{runner: r, handler: handler, brokers: brokers}
+	c := &consumer[T]{runner: r, handler: handler, brokers: brokers, sources: newSources(config)}
 	r.reporter.reportConnected()
 	r.reporter.problems.set(c, ReasonStarting, "")
-	var polling sync.WaitGroup
-	defer polling.Wait()
-	defer r.reporter.problems.set(c, ReasonStopped, "")
+	defer r.watchdog.stopHeartbeat()
+	tasks := []<-chan struct{}{background(func() { c.keepSubscribed(ctx) })}
 	if r.retries != nil {
-		polling.Add(1)
-		go func() {
-			defer polling.Done()
-			r.retries.poll(ctx, handler)
-		}()
+		tasks = append(tasks, background(func() { r.retries.poll(ctx, handler) }))
 	}
-	for ctx.Err() == nil {
-		reason, err := ReasonDatabase, r.attempt.check(ctx)
-		if err == nil {
-			reason, err = ReasonBroker, c.connect(ctx)
-		}
-		if ctx.Err() == nil {
-			r.reporter.problems.set(c, reason, describe(err))
-			c.outages++
-			r.config.Logger.Warn("cannot consume from "+config.Queue+", retrying", "error", err)
-			sleep(ctx, backoff(c.outages, 5*time.Second))
+	<-ctx.Done()
+	r.reporter.problems.set(r, ReasonStopped, "")
+	for _, ended := range tasks {
+		select {
+		case <-ended:
+		case <-r.watchdog.whenStuck():
 		}
 	}
 	return nil
@@ -77,82 +65,60 @@ type consumer[T any] struct {
 	*runner[T]
 	handler HandlerOf[T]
 	brokers *brokers
+	sources []source
 	outages int
+}
+
+func (c *consumer[T]) keepSubscribed(ctx context.Context) {
+	for ctx.Err() == nil {
+		reason, err := ReasonDatabase, c.prepare(ctx)
+		if err == nil {
+			if err = c.connect(ctx); err != errStuck {
+				reason = ReasonBroker
+			}
+		}
+		if ctx.Err() == nil {
+			c.reporter.problems.set(c, reason, describe(err))
+			c.outages++
+			c.config.Logger.Warn("cannot consume from "+c.config.Queue+", retrying", "error", err)
+			sleep(ctx, backoff(c.outages, 5*time.Second))
+		}
+	}
+}
+
+// prepare returns an error unless the database is ready for the queue's messages.
+func (c *consumer[T]) prepare(ctx context.Context) error {
+	if isClosed(c.watchdog.whenStuck()) {
+		return errStuck
+	}
+	if err := c.attempt.check(ctx); err != nil {
+		return err
+	}
+	if c.config.Partitions > 0 {
+		const query = "select postrider.inbox_adopt_partitions($1, $2)::text"
+		if _, err := c.fetch(ctx, query, c.inbox.Consumer, c.config.Queue); err != nil {
+			return explain(err)
+		}
+	}
+	c.warnOfStranded(ctx)
+	return nil
 }
 
 // connect returns the error that ended the subscription.
 func (c *consumer[T]) connect(ctx context.Context) error {
 	subscribe := func(arguments amqp.Table) error {
-		return c.brokers.withChannel(func(channel *amqp.Channel) error { return c.subscribe(ctx, channel, arguments) })
+		return c.brokers.withLink(ctx, func(l *link) error { return c.subscribe(ctx, l, arguments) })
 	}
-	if c.config.Prefetch > 1 {
+	if c.config.subscriptionPrefetch() > 1 {
 		// When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
 		// which then overtakes the others.
 		err := subscribe(amqp.Table{"x-consumer-timeout": (365 * 24 * time.Hour).Milliseconds()})
 		// RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
-		var refusal *amqp.Error
-		if !errors.As(err, &refusal) || refusal.Code != amqp.PreconditionFailed {
+		if replyCode(err) != amqp.PreconditionFailed {
 			return err
 		}
 	}
 	return subscribe(nil)
-}
-
-// subscribe returns the error that ended the subscription, once no worker is busy.
-func (c *consumer[T]) subscribe(ctx context.Context, channel *amqp.Channel, arguments amqp.Table) error {
-	closed := channel.NotifyClose(make(chan *amqp.Error, 1))
-	if err := channel.Qos(int(c.config.Prefetch), 0, false); err != nil {
-		return err
-	}
-	// ConsumeWithContext would cancel the consumer at shutdown, which can reorder a quorum queue.
-	deliveries, err := channel.Consume(c.config.Queue, "", false, false, false, false, arguments)
-	if err != nil {
-		return err
-	}
-	c.reporter.problems.clear(c)
-	s := scheduler{config: c.config}
-	done := make(chan []*job)
-	settle := func(jobs []*job) {
-		for _, j := range s.giveBack(jobs) {
-			_ = j.delivery.Ack(false) // If the channel is closed, RabbitMQ delivers the message again.
-			c.outages = 0
-		}
-	}
-	for ctx.Err() == nil && (deliveries != nil || len(s.jobs) > 0) {
-		jobs, wait := s.take()
-		if jobs != nil {
-			go func() {
-				c.advance(ctx, jobs, c.handler, c.publishParked)
-				done <- jobs
-			}()
-			continue
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(wait):
-		case jobs := <-done:
-			settle(jobs)
-		case d, open := <-deliveries:
-			if open && !channel.IsClosed() {
-				s.add(&job{message: toDelivery(d).withOriginalRoute(), delivery: d})
-			} else {
-				deliveries = nil
-				s.dropUntried()
-				c.reporter.problems.set(c, ReasonBroker, "the subscription has ended")
-			}
-		}
-	}
-	if ctx.Err() != nil {
-		c.reporter.problems.set(c, ReasonStopped, "")
-	}
-	for s.running > 0 {
-		settle(<-done)
-	}
-	c.abandon(ctx, s.jobs...)
-	if channel.IsClosed() {
-		return fmt.Errorf("the channel was closed: %v", <-closed)
-	}
-	return errors.New("RabbitMQ cancelled the consumer")
 }
 
 func (c *consumer[T]) publishParked(ctx context.Context, j *job) error {

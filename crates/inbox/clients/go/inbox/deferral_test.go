@@ -87,7 +87,7 @@ func checkOrder[T any](t *testing.T, open func(inbox.Inbox, inbox.Options) *inbo
 	makeDue(t, t.Name())
 	equal(t, must(processor.RunDue(ctx, handler)), 3)
 	equal(t, strings.Join(outcomes, ", "),
-		"a1 retry, a2 deferred,  stopped, c0 stopped, b1 process, a1 process, c0 stopped, a2 process")
+		"a1 retry, a2 deferred,  stopped, c0 stopped, b1 process, a1 process, a2 process, c0 stopped")
 	equal(t, seen[1], seen[0])
 }
 

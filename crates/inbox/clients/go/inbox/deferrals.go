@@ -56,7 +56,8 @@ func (d *deferrals) save(ctx context.Context, j *job) (result, error) {
 
 func (d *deferrals) deferDelivery(ctx context.Context, j *job) (string, error) {
 	const query = `select postrider.inbox_defer($1, $2, $3, $4, $5::bigint * interval '1 microsecond',
-		nullif($6::text, ''), nullif($7::text, ''), queue => $8, source => $9, aggregate => $10, seq => $11::text::bigint)`
+		nullif($6::text, ''), nullif($7::text, ''), queue => $8, source => $9, aggregate => $10, seq => $11::text::bigint)
+		from set_config('postrider.may_hold', 'on', true)`
 	m := j.message.clone()
 	id, properties := m.usableID(), encodeProperties(m)
 	aggregate, seq, _ := d.inbox.position(j.message.Message, true) // The claim has reported the error.

@@ -8,13 +8,17 @@ import (
 	"strings"
 )
 
-// panicError is the failure of a handler that panicked.
+var errStuck = errors.New("the database does not answer, and the wait for it cannot be ended: " +
+	"pass the context to each statement, and use a driver that obeys it")
+
+// panicError is the failure of a handler or a callback that panicked.
 type panicError struct {
-	value any
-	stack string
+	culprit string
+	value   any
+	stack   string
 }
 
-func (e *panicError) Error() string { return fmt.Sprintf("the handler panicked: %v", e.value) }
+func (e *panicError) Error() string { return fmt.Sprintf("%s panicked: %v", e.culprit, e.value) }
 
 // describe returns the error's text without NULs and invalid UTF-8, which PostgreSQL cannot store.
 func describe(err error) string {
@@ -116,4 +120,35 @@ func toASCII(text string) string {
 		}
 	}
 	return escaped.String()
+}
+
+// sqlstate returns the code of a PostgreSQL error from any driver, or an empty string.
+func sqlstate(err error) string {
+	var reported interface{ SQLState() string }
+	if errors.As(err, &reported) {
+		return reported.SQLState()
+	}
+	return ""
+}
+
+// isConflict reports whether PostgreSQL aborted the transaction for a serialization failure or a deadlock.
+func isConflict(err error) bool {
+	code := sqlstate(err)
+	return code == "40001" || code == "40P01"
+}
+
+// isStandby reports whether an error of the library's own SQL is one that a standby raises.
+func isStandby(err error) bool {
+	return err != nil && slices.Contains([]string{"25006", "0A000", "55000"}, sqlstate(err))
+}
+
+// isDisconnection reports whether a statement has failed because its connection did.
+func isDisconnection(err error) bool {
+	code := sqlstate(err)
+	return err != nil && (code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P"))
+}
+
+// isUnreachable reports whether a statement of the library has not reached a primary.
+func isUnreachable(err error) bool {
+	return isDisconnection(err) || isStandby(err)
 }

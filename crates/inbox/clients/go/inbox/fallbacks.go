@@ -23,8 +23,7 @@ func (f *fallbacks) adapt(err error, oneCall, readCommitted bool) bool {
 			"run `postrider init --inbox` and restart the consumer")
 		return true
 	}
-	// A function cannot override a role's default_transaction_read_only.
-	avoid := oneCall && (sqlstate(err) == "25006" || f.optional("inbox_guard", err) == nil)
+	avoid := oneCall && f.optional("inbox_guard", err) == nil
 	f.avoidOneCall.Store(avoid)
 	return avoid
 }

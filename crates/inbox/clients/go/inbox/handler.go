@@ -3,7 +3,6 @@ package inbox
 import (
 	"cmp"
 	"context"
-	"runtime/debug"
 	"strings"
 
 	"go.opentelemetry.io/otel"
@@ -16,7 +15,7 @@ import (
 )
 
 // call runs the handler in its span, and turns a panic into an error.
-func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) (err error) {
+func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery, argument T) error {
 	if a.store.inOrder() {
 		m = m.clone() // The handler may change its message, which must be stored as it arrived.
 	}
@@ -25,15 +24,17 @@ func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery,
 	if isText(m.CorrelationID) && len(m.CorrelationID) <= 255 {
 		ids.Correlation = m.CorrelationID
 	}
-	ctx, span := a.startSpan(cause.With(ctx, ids), m)
-	defer a.reporter.metrics.startHandler(ctx)()
-	defer func() {
-		if value := recover(); value != nil {
-			err = &panicError{value, string(debug.Stack())}
-		}
+	ctx = cause.With(ctx, ids)
+	var span trace.Span
+	err := protect("the handler", func() error {
+		ctx, span = a.startSpan(ctx, m)
+		defer a.reporter.metrics.startHandler(ctx)()
+		return handler(ctx, m, argument)
+	})
+	if span != nil {
 		endSpan(span, err)
-	}()
-	return handler(ctx, m, argument)
+	}
+	return err
 }
 
 // startSpan starts a span by OpenTelemetry's conventions for messaging, as a child of the span that emitted the message.
@@ -75,6 +76,7 @@ func (a *attempt[T]) startSpan(ctx context.Context, m Delivery) (context.Context
 }
 
 func endSpan(span trace.Span, err error) {
+	defer func() { _ = recover() }() // Ending a span runs the application's span processors.
 	if err != nil && span.IsRecording() {
 		kind := attribute.String("exception.type", errorType(err))
 		details := []attribute.KeyValue{kind, attribute.String("exception.message", describe(err))}

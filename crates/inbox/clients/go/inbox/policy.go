@@ -38,6 +38,7 @@ type history struct {
 	alone      bool // No other handler may run beside it.
 	lost       bool // An attempt has lost its connection, and no outage has explained that.
 	conflicts  int
+	holds      int
 	outages    int
 	earlySince time.Time
 }
@@ -150,6 +151,9 @@ func (deferring) next(last step, h *history, r result, _ time.Time) step {
 		return step{action: actionStore, cause: r, reason: "poison"}
 	case kindInterrupted:
 		return step{action: actionStore, cause: last.cause, reason: last.reason}
+	case kindHold:
+		h.holds++
+		return step{action: actionWait, pause: doubling(h.holds, time.Second)}
 	case kindFull:
 		return last.repeat(time.Second, ReasonFull)
 	case kindHandled, kindRetrying, kindBlocked:
@@ -175,7 +179,7 @@ func (deferring) next(last step, h *history, r result, _ time.Time) step {
 // forgetOutages lets the next outage start with a short pause, if the result shows that the database works.
 func (h *history) forgetOutages(r result) {
 	switch r.kind {
-	case kindCounted, kindEarly, kindConflict, kindFull:
+	case kindCounted, kindEarly, kindConflict, kindFull, kindHold:
 		h.outages = 0
 	}
 }

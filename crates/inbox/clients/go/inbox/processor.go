@@ -72,21 +72,21 @@ type ProcessorOf[T any] struct {
 
 // NewProcessorWith is like [Inbox.NewProcessor], with more options.
 func (i Inbox) NewProcessorWith(options Options) (*ProcessorOf[pgx.Tx], error) {
-	connections, err := newPool(options.DatabaseURL, 1)
+	connections, err := newPool(options.Config, 1)
 	if err != nil {
 		return nil, err
 	}
-	return newProcessor(i, connections.transact, connections.close, options)
+	return newProcessor(i, connections, connections.close, options)
 }
 
 // NewProcessorIn is like [Inbox.NewProcessorWith], but the application supplies the transactions.
 func NewProcessorIn[T any](inbox Inbox, database Database[T], options Options) (*ProcessorOf[T], error) {
-	return newProcessor(inbox, database.transact, func() {}, options)
+	return newProcessor(inbox, database, func() {}, options)
 }
 
-func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), options Options) (*ProcessorOf[T], error) {
-	options.Workers = 1
-	r, err := newRunner(inbox, transact, options)
+func newProcessor[T any](inbox Inbox, database transactor[T], release func(), options Options) (*ProcessorOf[T], error) {
+	options.Workers, options.Partitions = 1, 0
+	r, err := newRunner(inbox, database, options)
 	if err != nil {
 		return nil, err
 	}
@@ -95,7 +95,8 @@ func newProcessor[T any](inbox Inbox, transact transactor[T], release func(), op
 }
 
 // Process is like [Processor.Process]. With RetryFor, it returns Deferred instead of waiting for a retry or
-// rejecting the message, and waits only during an outage or while the deferred messages are at their limit.
+// rejecting the message, and waits only during an outage, while the message's aggregate catches up, or while the
+// deferred messages are at their limit.
 func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler HandlerOf[T]) (Verdict, error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
@@ -103,6 +104,9 @@ func (p *ProcessorOf[T]) Process(ctx context.Context, m Delivery, handler Handle
 	r.reporter.problems.clear(p) // A closed processor connects again.
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
 		r.advance(ctx, []*job{j}, handler, nil)
+		if j.step.problem != ReasonDatabase {
+			r.warnOfStranded(ctx)
+		}
 		if j.done() {
 			return j.verdict()
 		}
@@ -125,6 +129,9 @@ func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int,
 	for count := 0; ; count++ {
 		t, err := p.runner.retries.take(ctx)
 		if t == nil {
+			if err == nil {
+				p.runner.warnOfStranded(ctx)
+			}
 			return count, err
 		}
 		p.runner.retries.retry(ctx, t, handler)
@@ -135,7 +142,11 @@ func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int,
 func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	return p.runner.attempt.check(ctx)
+	err := p.runner.attempt.check(ctx)
+	if err == nil {
+		p.runner.warnOfStranded(ctx)
+	}
+	return err
 }
 
 // Close is like [Processor.Close]. It leaves a [Database] open.
@@ -144,6 +155,7 @@ func (p *ProcessorOf[T]) Close() {
 	defer p.mutex.Unlock()
 	p.retrying.Lock()
 	defer p.retrying.Unlock()
+	p.runner.watchdog.stopHeartbeat()
 	p.release()
 	p.runner.reporter.problems.set(p, ReasonStopped, "")
 }

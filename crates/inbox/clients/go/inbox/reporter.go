@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"runtime/debug"
 	"sync/atomic"
 	"time"
 )
@@ -52,12 +51,13 @@ func (r *reporter) report(j *job) {
 }
 
 func (r *reporter) callOnOutcome(j *job) {
-	defer func() {
-		if value := recover(); value != nil {
-			r.log(slog.LevelError, j, "OnOutcome panicked", "error", value, "stack", string(debug.Stack()))
-		}
-	}()
-	r.config.OnOutcome(j.message, j.step.outcome, j.duration)
+	err := protect("OnOutcome", func() error {
+		r.config.OnOutcome(j.message, j.step.outcome, j.duration)
+		return nil
+	})
+	if err != nil {
+		r.log(slog.LevelError, j, "OnOutcome panicked", errorAttributes(err)...)
+	}
 }
 
 func (r *reporter) count(j *job) {

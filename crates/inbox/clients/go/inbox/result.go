@@ -52,6 +52,7 @@ const (
 	kindRetrying kind = "retrying" // This and the next two are the states of a deferred message.
 	kindBlocked  kind = "blocked"
 	kindStopped  kind = "stopped"
+	kindHold     kind = "hold"   // Nothing was stored, because the aggregate is catching up.
 	kindFull     kind = "full"   // The deferred messages are at their limit.
 	kindLocked   kind = "locked" // Another transaction has locked the aggregate.
 )

@@ -55,6 +55,7 @@ func (r *retries[T]) poll(ctx context.Context, handler HandlerOf[T]) {
 // take starts an attempt at a message that is due, and returns nil if there is none. The caller must pass the
 // result to retry, which leaves the gate.
 func (r *retries[T]) take(ctx context.Context) (*taken, error) {
+	ctx = untraced(ctx)
 	for alone := false; ctx.Err() == nil; {
 		r.gate.enter(alone)
 		t, err := r.deferrals.take(ctx, alone)
@@ -73,7 +74,7 @@ func (r *retries[T]) take(ctx context.Context) (*taken, error) {
 		switch alone = t.Verdict == "alone"; t.Verdict {
 		case "alone", "again":
 		case "slow":
-			r.beat(ctx)
+			_ = r.watchdog.beat(ctx) // It logs its error.
 		default:
 			return nil, nil
 		}

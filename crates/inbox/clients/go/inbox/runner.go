@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 )
 
@@ -19,12 +21,14 @@ type runner[T any] struct {
 	reporter *reporter
 	retries  *retries[T] // Exists with RetryFor.
 	gate     gate
+
+	lookedForStranded atomic.Bool
 }
 
 // parker publishes a message to the parking queue.
 type parker func(context.Context, *job) error
 
-func newRunner[T any](inbox Inbox, transact transactor[T], config Options) (*runner[T], error) {
+func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*runner[T], error) {
 	// The database would raise the same error as for a bad message id, and every message would be parked.
 	if inbox.Consumer == "" || max(len(inbox.Consumer), len(inbox.Source)) > 255 {
 		return nil, errors.New("the consumer name must have 1 to 255 bytes, and the source at most 255")
@@ -38,12 +42,23 @@ func newRunner[T any](inbox Inbox, transact transactor[T], config Options) (*run
 	if config.RetryFor > 0 && (len(config.Queue) > 255 || !isText(config.Queue)) {
 		return nil, errors.New("the setting Queue must be valid text of at most 255 bytes")
 	}
+	if config.Partitions < 0 || config.Partitions > math.MaxUint16 {
+		return nil, errors.New("the setting Partitions must be from 1 to 65535, or 0 for a queue without partitions")
+	}
+	if config.Partitions > 0 && config.RetryFor == 0 {
+		return nil, errors.New("the setting Partitions needs RetryFor, which keeps the order when partitions move between replicas")
+	}
+	if config.Partitions > 0 && len(config.partition(config.Partitions)) > 255 {
+		return nil, errors.New("the setting Queue must leave room for a partition's number within 255 bytes")
+	}
 	config = config.withDefaults()
 	c := &calls{inbox: inbox, config: config, process: rand.Int32(), fallbacks: fallbacks{logger: config.Logger}}
-	c.transact = func(ctx context.Context, work func(session) error) error {
-		return transact(ctx, func(_ T, s session) error { return work(s) })
+	_, c.ownPool = any(database).(*pool)
+	c.transact = func(ctx context.Context, work func(*watched) error) error {
+		return supervise(ctx, c.watchdog, database, func(_ T, t *watched) error { return work(t) })
 	}
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
+	c.watchdog = newWatchdog(c, &r.reporter.problems)
 	if config.RetryFor == 0 {
 		r.policy, r.store = parking{config.Attempts, config.EarlyWait}, failures{c}
 	} else {
@@ -51,8 +66,27 @@ func newRunner[T any](inbox Inbox, transact transactor[T], config Options) (*run
 		r.policy, r.store, r.retries = deferring{}, d, &retries[T]{r, d}
 	}
 	concurrent := config.Workers > 1 || r.retries != nil
-	r.attempt = &attempt[T]{calls: c, database: transact, store: r.store, reporter: r.reporter, concurrent: concurrent}
+	r.attempt = &attempt[T]{calls: c, database: database, store: r.store, reporter: r.reporter, concurrent: concurrent}
 	return r, nil
+}
+
+// warnOfStranded logs once if the consumer has deferred messages that it will not retry with these settings.
+func (r *runner[T]) warnOfStranded(ctx context.Context) {
+	if r.lookedForStranded.Swap(true) {
+		return
+	}
+	var queue *string
+	if r.retries != nil {
+		queue = &r.retries.deferrals.queue
+	}
+	switch warning, err := r.fetch(ctx, "select postrider.inbox_stranded($1, $2)", r.inbox.Consumer, queue); {
+	case warning != "":
+		r.config.Logger.Warn(warning)
+	case isUnreachable(err):
+		r.lookedForStranded.Store(false)
+	case queue != nil && r.fallbacks.optional("inbox_stranded", err) != nil:
+		r.config.Logger.Warn("cannot look for stranded messages", "error", err)
+	}
 }
 
 // advance performs the first job's steps until it is done or has to pause. The others share its attempt.
@@ -60,7 +94,6 @@ func newRunner[T any](inbox Inbox, transact transactor[T], config Options) (*run
 // A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
 // aggregate, which were rolled back with it.
 func (r *runner[T]) advance(ctx context.Context, jobs []*job, handler HandlerOf[T], park parker) {
-	defer r.watch(ctx)()
 	j := jobs[0]
 	if j.step.action == actionWait {
 		r.attemptInTurn(ctx, jobs, handler)

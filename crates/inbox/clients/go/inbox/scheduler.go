@@ -69,12 +69,37 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 	}
 	if len(batch) > 0 {
 		left := s.config.BatchWait - now.Sub(batch[0].received)
-		if left <= 0 || len(s.jobs) >= int(s.config.Prefetch) {
+		if left <= 0 || s.prefetchIsUsedUp(batch[0].delivery.ConsumerTag) {
 			return s.start(batch), 0
 		}
 		wait = min(wait, left)
 	}
 	return nil, wait
+}
+
+func (s *scheduler) prefetchIsUsedUp(subscription string) bool {
+	return s.count(func(j *job) bool { return j.delivery.ConsumerTag == subscription }) >= s.config.subscriptionPrefetch()
+}
+
+// needsAcknowledgements reports whether acknowledgements must not be held back, given the result of take.
+func (s *scheduler) needsAcknowledgements(taken []*job) bool {
+	switch size := s.config.BatchSize; {
+	case taken == nil:
+		return s.running < s.config.Workers
+	case taken[0].message.Redelivered:
+		return true // It may crash the process again, which would use up the deliveries of finished messages.
+	default: // They take up the prefetch that the next batch needs.
+		return size > 1 && (len(taken) < size || s.count(func(j *job) bool { return !j.running }) < size)
+	}
+}
+
+func (s *scheduler) count(matches func(*job) bool) (count int) {
+	for _, j := range s.jobs {
+		if matches(j) {
+			count++
+		}
+	}
+	return count
 }
 
 func (s *scheduler) pause() {

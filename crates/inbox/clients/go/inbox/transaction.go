@@ -10,9 +10,9 @@ import (
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 // library's transaction, so they also reveal that a handler has replaced it.
-var guard = []string{
-	"declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')",
-	"savepoint postrider_guard",
+var guard = []statement{
+	{text: "declare postrider_guard cursor with hold for select current_setting('postrider: a handler must not commit')"},
+	{text: "savepoint postrider_guard"},
 }
 
 const (
@@ -44,7 +44,7 @@ type progress struct {
 //
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets p.failure and returns errRollback.
-func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
+func (p *progress) handleAll(t *watched, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
 	var claims []claim
 	for _, j := range jobs[1:] {
 		c, err := inbox.newClaim(j.message.Message, inOrder)
@@ -56,16 +56,16 @@ func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, inOrde
 	if len(claims) > 0 {
 		jobs[1].tried = true // From here on, an error may concern any message of the batch.
 		declare := inbox.declareClaims(claims)
-		if err := s.exec(ctx, declare.text, declare.arguments...); err != nil {
+		if err := t.exec(declare.text, declare.arguments...); err != nil {
 			return err
 		}
 	}
 	for i, j := range jobs[:1+len(claims)] {
 		if i > 0 {
 			j.tried = true
-			verdict, err := s.fetch(ctx, nil, statement{text: claimNext})
+			verdict, err := t.fetch(nil, statement{text: claimNext})
 			if err != nil {
-				return p.afterStatement(ctx, s, err)
+				return p.afterStatement(t, err)
 			}
 			if Verdict(verdict).err() != nil {
 				break
@@ -74,28 +74,28 @@ func (p *progress) handleAll(ctx context.Context, s session, inbox Inbox, inOrde
 		}
 		if p.verdicts[i] == Process {
 			if err := handle(j); err != nil {
-				return p.fail(ctx, s, err)
+				return p.fail(t, err)
 			}
 		}
 	}
-	return p.afterStatement(ctx, s, s.finish(ctx, releaseGuard))
+	return p.afterStatement(t, t.finish(releaseGuard))
 }
 
 // afterStatement blames the preceding handler for the errors that show that it broke or ended the transaction.
-func (p *progress) afterStatement(ctx context.Context, s session, err error) error {
+func (p *progress) afterStatement(t *watched, err error) error {
 	if err != nil && p.verdicts[len(p.verdicts)-1] == Process && slices.Contains([]string{"", "25P02", "34000"}, sqlstate(err)) {
-		return p.fail(ctx, s, err)
+		return p.fail(t, err)
 	}
 	return err
 }
 
 // fail records a handler's failure, and examines the state in which it left the transaction.
-func (p *progress) fail(ctx context.Context, s session, failure error) error {
+func (p *progress) fail(t *watched, failure error) error {
 	examine := examineGuard
 	if p.oneCall {
 		examine = checkGuard
 	}
-	err := s.exec(ctx, examine)
+	err := t.exec(examine)
 	code, aborted := sqlstate(err), sqlstate(err) == "25P02"
 	if aborted {
 		// An aborted transaction without the savepoint cannot be examined, so its error has to tell.

@@ -39,3 +39,22 @@ func withGrace(ctx context.Context, grace time.Duration) (context.Context, conte
 		cancel()
 	}
 }
+
+// background runs a task in a goroutine, and returns a channel that is closed when it has ended.
+func background(task func()) <-chan struct{} {
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		task()
+	}()
+	return ended
+}
+
+func isClosed(signal <-chan struct{}) bool {
+	select {
+	case <-signal:
+		return true
+	default:
+		return false
+	}
+}

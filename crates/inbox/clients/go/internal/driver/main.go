@@ -3,7 +3,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,7 +12,6 @@ import (
 	"os/signal"
 	"reflect"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
@@ -97,19 +95,6 @@ func headerTypes(value any) any {
 	return fmt.Sprintf("%T", value)
 }
 
-func printStatus(health *inbox.Health) {
-	var last inbox.Status
-	for ; ; time.Sleep(50 * time.Millisecond) {
-		status := health.Status()
-		if status != last && status.Ready {
-			fmt.Println("status ready")
-		} else if status != last {
-			fmt.Printf("status %s: %s\n", status.Reason, strings.Join(strings.Fields(status.Detail), " "))
-		}
-		last = status
-	}
-}
-
 func serveMetrics(port string) {
 	otel.SetMeterProvider(metric.NewMeterProvider(metric.WithReader(must(prometheus.New()))))
 	listener := must(net.Listen("tcp", "127.0.0.1:"+port))
@@ -119,43 +104,14 @@ func serveMetrics(port string) {
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
-	number := func(name string) int { return must(strconv.Atoi(cmp.Or(os.Getenv(name), "0"))) }
-	config := inbox.Config{
-		Queue:       os.Getenv("QUEUE"),
-		DatabaseURL: os.Getenv("DATABASE_URL"),
-		AMQPURL:     os.Getenv("AMQP_URL"),
-		Prefetch:    uint16(number("PREFETCH")),
-		Attempts:    3,
-		EarlyWait:   time.Duration(number("EARLY_WAIT_MS")) * time.Millisecond,
-	}
-	options := inbox.Options{
-		Config:    config,
-		RetryFor:  time.Duration(number("RETRY_FOR_MS")) * time.Millisecond,
-		Health:    new(inbox.Health),
-		Workers:   number("WORKERS"),
-		BatchSize: number("BATCH_SIZE"),
-		BatchWait: cmp.Or(time.Duration(number("BATCH_WAIT_MS"))*time.Millisecond, -1),
-		OnOutcome: func(m inbox.Delivery, outcome string, _ time.Duration) {
-			if m.Type != "placed" {
-				fmt.Println("outcome", m.ID, outcome)
-			}
-		},
+	if len(os.Args) > 1 && os.Args[1] == "handwritten" {
+		handwritten(ctx)
+		fmt.Println("driver stopped")
+		return
 	}
 	if port := os.Getenv("METRICS_PORT"); port != "" {
 		serveMetrics(port)
 	}
-	go printStatus(options.Health)
-	check(inbox.Inbox{Consumer: "report-worker", CheckSequence: true}.ConsumeWith(ctx, handle, options))
+	check(reportWorker.ConsumeWith(ctx, handle, startOptions()))
 	fmt.Println("driver stopped")
-}
-
-func must[T any](value T, err error) T {
-	check(err)
-	return value
-}
-
-func check(err error) {
-	if err != nil {
-		panic(err)
-	}
 }

@@ -1,0 +1,157 @@
+package inbox_test
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"log/slog"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"go.opentelemetry.io/otel/trace"
+
+	"postrider/inbox"
+)
+
+type ownCause struct{}
+
+func (ownCause) Error() string   { return "again" }
+func (e ownCause) Unwrap() error { return e }
+
+type brokenWriter struct{}
+
+func (brokenWriter) Write([]byte) (int, error) { panic("the log is broken") }
+
+func TestNoFailureOfTheApplicationEscapes(t *testing.T) {
+	for name, misbehave := range map[string]func() error{
+		"panic":       func() error { panic(context.Canceled) },
+		"nil panic":   func() error { panic(nil) },
+		"Goexit":      func() error { runtime.Goexit(); return nil },
+		"nil pointer": func() error { return fmt.Errorf("charge: %w", (*pgconn.PgError)(nil)) },
+		"own cause":   func() error { return ownCause{} },
+		"cancelled":   func() error { return errors.Join(context.Canceled, sql.ErrTxDone) },
+		"standby":     func() error { return &pgconn.PgError{Code: "25006"} },
+	} {
+		t.Run(name, func(t *testing.T) {
+			var outcome string
+			options := inbox.Options{RetryFor: time.Hour, OnOutcome: func(_ inbox.Delivery, reported string, _ time.Duration) {
+				outcome = reported
+				_ = misbehave()
+			}}
+			options.Logger = slog.New(slog.NewTextHandler(brokenWriter{}, nil))
+			working, called := inbox.SQL(openSQL(t)), new(atomic.Bool)
+			database := func(ctx context.Context, work func(*sql.Tx, inbox.SQLTx) error) error {
+				if !called.Swap(true) {
+					return misbehave()
+				}
+				return working(ctx, work)
+			}
+			processor := must(inbox.NewProcessorIn(inbox.New(t.Name()), database, options))
+			must(processor.Process(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error { return misbehave() }))
+			equal(t, outcome, "retry")
+		})
+	}
+}
+
+type recordingTx struct {
+	*sql.Tx
+	record func(context.Context, string)
+}
+
+func (r recordingTx) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	r.record(ctx, query)
+	return r.Tx.ExecContext(ctx, query, args...)
+}
+
+func (r recordingTx) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
+	r.record(ctx, query)
+	return r.Tx.QueryRowContext(ctx, query, args...)
+}
+
+// recording collects the statements that an instrumented driver would report with OpenTelemetry's default sampler.
+func recording(pool *sql.DB, statements *[]string) inbox.Database[*sql.Tx] {
+	var mutex sync.Mutex
+	record := func(ctx context.Context, query string) {
+		mutex.Lock()
+		defer mutex.Unlock()
+		if parent := trace.SpanContextFromContext(ctx); !parent.IsValid() || parent.IsSampled() {
+			*statements = append(*statements, query)
+		}
+	}
+	return func(ctx context.Context, work func(*sql.Tx, inbox.SQLTx) error) error {
+		record(ctx, "begin")
+		return plainDatabase(pool)(ctx, func(tx *sql.Tx, _ inbox.SQLTx) error { return work(tx, recordingTx{tx, record}) })
+	}
+}
+
+func TestInstrumentationSeesNeitherIdlePollsNorPayloads(t *testing.T) {
+	var statements []string
+	options := inbox.Options{Config: quiet, RetryFor: time.Hour}
+	processor := must(inbox.NewProcessorIn(inbox.New("observed"), recording(openSQL(t), &statements), options))
+	equal(t, processor.Check(ctx), nil)
+	statements = nil
+	equal(t, must(processor.RunDue(ctx, nil)), 0)
+	equal(t, len(statements), 0)
+
+	m := numbered("s3cret", 1)
+	m.Body = []byte("s3cret")
+	decline := func(context.Context, inbox.Delivery, *sql.Tx) error { return errors.New("s3cret") }
+	must(processor.Process(ctx, m, decline))
+	makeDue(t, "observed")
+	must(processor.RunDue(ctx, decline))
+	all := strings.Join(statements, "\n")
+	contains(t, all, "inbox_defer", "inbox_settle")
+	equal(t, strings.Contains(all, "s3cret") || strings.Contains(all, fmt.Sprintf("%x", m.Body)), false)
+}
+
+func TestASharedTransactionIsRefused(t *testing.T) {
+	shared := must(openSQL(t).Begin())
+	defer func() { equal(t, shared.Rollback(), nil) }()
+	database := func(_ context.Context, work func(*sql.Tx, inbox.SQLTx) error) error { return work(shared, shared) }
+	processor := must(inbox.NewProcessorIn(inbox.New("shared"), database, inbox.Options{Config: quiet, RetryFor: time.Hour}))
+	must(processor.ProcessOnce(ctx, numbered("a", 1), func(context.Context, inbox.Delivery, *sql.Tx) error {
+		contains(t, fmt.Sprint(errorOf(processor.RunDue(ctx, nil))), "one transaction to two calls")
+		return nil
+	}))
+}
+
+func TestAHandlersContextOutlastsItsTransaction(t *testing.T) {
+	processor := must(inbox.New("lasting").NewProcessorWith(inbox.Options{Config: quiet}))
+	defer processor.Close()
+	running, stop := context.WithCancel(ctx)
+	var kept context.Context
+	must(processor.Process(running, numbered("a", 1), func(ctx context.Context, _ inbox.Delivery, _ pgx.Tx) error {
+		kept = ctx
+		return nil
+	}))
+	equal(t, kept.Err(), nil)
+	stop()
+	equal(t, kept.Err(), context.Canceled)
+}
+
+func TestStrandedMessagesAreReportedOnce(t *testing.T) {
+	before := must(inbox.New("renamed").NewProcessorWith(inbox.Options{Config: quiet, RetryFor: time.Hour}))
+	defer before.Close()
+	must(before.Process(ctx, numbered("a", 1), fail))
+	for _, retryFor := range []time.Duration{0, time.Hour} {
+		var log strings.Builder
+		config := inbox.Config{DatabaseURL: url, Queue: "new", Logger: slog.New(slog.NewTextHandler(&log, nil))}
+		after := must(inbox.New("renamed").NewProcessorWith(inbox.Options{Config: config, RetryFor: retryFor}))
+		must(after.Process(ctx, numbered("b", 1), succeed))
+		contains(t, log.String(), "deferred")
+		equal(t, after.Check(ctx), nil)
+		after.Close()
+		equal(t, strings.Count(log.String(), "WARN"), 1)
+	}
+}
+
+func TestPartitionsNeedRetryFor(t *testing.T) {
+	contains(t, fmt.Sprint(inbox.New("c").ConsumeWith(ctx, succeed, inbox.Options{Config: quiet, Partitions: 2})), "needs RetryFor")
+}

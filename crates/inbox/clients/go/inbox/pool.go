@@ -1,0 +1,213 @@
+package inbox
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"database/sql"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgproto3"
+)
+
+// pool opens pgx connections as they are needed, and keeps them.
+type pool struct {
+	config *pgx.ConnConfig
+	// How many idle connections are kept: one for each worker, and one for heartbeats and the search for retries.
+	keep  int
+	mutex sync.Mutex
+	idle  []*pooled
+}
+
+type pooled struct {
+	conn *pgx.Conn
+	// The handlers' view of conn. pgx needs a round trip to create one, so it serves many transactions, which
+	// begin and end in SQL.
+	tx pgx.Tx
+	// A transaction that has ended, and so refuses every call.
+	ended pgx.Tx
+	// Whether a handler has taken conn out of tx, so that a goroutine could still use it.
+	exposed atomic.Bool
+
+	traffic     *traffic
+	begunBefore int64 // At the previous call of blocked.
+}
+
+func newPool(settings Config, workers int) (*pool, error) {
+	url := settings.DatabaseURL
+	if url == "" {
+		return nil, errors.New("DatabaseURL is required")
+	}
+	config, err := parseDatabaseURL(url, cmp.Or(settings.Logger, slog.Default()))
+	if err != nil {
+		return nil, fmt.Errorf("DatabaseURL is not valid: %w", err)
+	}
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 10*time.Second)
+	if !strings.Contains(url, "default_query_exec_mode") {
+		// Named prepared statements do not survive a transaction pooler.
+		config.DefaultQueryExecMode = pgx.QueryExecModeCacheDescribe
+	}
+	return &pool{config: config, keep: max(workers, 1) + 1}, nil
+}
+
+func (p *pool) transact(ctx *watched, work func(pgx.Tx, session) error) error {
+	c, err := p.take(ctx)
+	if err != nil {
+		return err
+	}
+	ctx.setSocket(socketOf(c.conn))
+	if c.ended == nil {
+		if c.ended, err = c.conn.Begin(ctx); err == nil {
+			err = c.ended.Rollback(ctx)
+		}
+	}
+	if c.tx == nil && err == nil {
+		c.tx, err = c.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "begin; commit"})
+	}
+	if err == nil {
+		err = work(c.tx, c)
+	}
+	if err != nil && !isRefusal(err) {
+		c.tx = nil // The handler may have closed it.
+	} else if err == nil && c.conn.PgConn().TxStatus() != 'I' {
+		err = c.exec(ctx, "commit")
+	}
+	exposed := c.exposed.Swap(false)
+	if err != nil {
+		// After any other error, the same address may lead to another server because of a failover.
+		expected := errors.Is(err, errRollback) || isRefusal(err) || isConflict(err)
+		if expected && exposed {
+			c.close()
+			return err
+		}
+		if !expected || c.exec(ctx, "rollback") != nil {
+			c.close()
+			p.close() // The idle connections have probably been lost too, and each would cost a try.
+			return err
+		}
+	}
+	ctx.setSocket(nil)
+	if ctx.Err() != nil || !p.push(c) { // An interruption may have closed the socket.
+		c.close()
+	}
+	return err
+}
+
+func (p *pool) push(c *pooled) (kept bool) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if kept = len(p.idle) < p.keep; kept {
+		p.idle = append(p.idle, c)
+	}
+	return kept
+}
+
+func (p *pool) take(ctx *watched) (*pooled, error) {
+	if c := p.pop(); c != nil {
+		return c, nil
+	}
+	ctx.enter(phaseConnecting)
+	defer ctx.enter(phaseLibrary)
+	var counted *traffic
+	config := p.config.Copy()
+	config.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
+		counted = &traffic{reader: r, writer: w}
+		return pgproto3.NewFrontend(counted, counted)
+	}
+	conn, err := pgx.ConnectConfig(ctx, config)
+	if err != nil {
+		// Not wrapped, so that the SQLSTATE of a refused login is never blamed on the message.
+		return nil, errors.New(err.Error())
+	}
+	return &pooled{conn: conn, traffic: counted}, nil
+}
+
+func (p *pool) pop() (c *pooled) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if last := len(p.idle) - 1; last >= 0 {
+		c, p.idle = p.idle[last], p.idle[:last]
+	}
+	return c
+}
+
+func (p *pool) close() {
+	for c := p.pop(); c != nil; c = p.pop() {
+		c.close()
+	}
+}
+
+func (c *pooled) exec(ctx context.Context, text string, arguments ...any) error {
+	_, err := c.conn.Exec(ctx, text, arguments...)
+	return err
+}
+
+func (c *pooled) finish(ctx context.Context, text string) error {
+	return c.exec(ctx, text+"; commit")
+}
+
+// fetch sends the query in one round trip. If there is a setup, that includes BEGIN and the setup.
+func (c *pooled) fetch(ctx context.Context, setup []statement, query statement) (string, error) {
+	var batch pgx.Batch
+	if len(setup) > 0 {
+		batch.Queue("begin")
+	}
+	for _, step := range setup {
+		batch.Queue(step.text, step.arguments...)
+	}
+	var value sql.NullString
+	batch.Queue(query.text, query.arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(&value) })
+	err := c.conn.SendBatch(ctx, &batch).Close()
+	return value.String, err
+}
+
+func (c *pooled) close() {
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer cancel()
+	_ = c.conn.Close(ctx) // The socket is closed even if this fails.
+}
+
+func (c *pooled) identity() any { return c }
+
+func (c *pooled) blocked() (blocked, known bool) {
+	before := c.begunBefore
+	c.begunBefore = c.traffic.begun.Load()
+	return c.begunBefore == before && c.traffic.ended.Load() < before, true
+}
+
+// traffic counts the reads and writes of a connection.
+type traffic struct {
+	reader       io.Reader
+	writer       io.Writer
+	begun, ended atomic.Int64
+}
+
+func (t *traffic) Read(buffer []byte) (int, error) {
+	t.begun.Add(1)
+	defer t.ended.Add(1)
+	return t.reader.Read(buffer)
+}
+
+func (t *traffic) Write(buffer []byte) (int, error) {
+	t.begun.Add(1)
+	defer t.ended.Add(1)
+	return t.writer.Write(buffer)
+}
+
+// socketOf returns the connection beneath TLS, which can be closed without waiting for the peer.
+func socketOf(conn *pgx.Conn) net.Conn {
+	socket := conn.PgConn().Conn()
+	if encrypted, isTLS := socket.(*tls.Conn); isTLS {
+		return encrypted.NetConn()
+	}
+	return socket
+}

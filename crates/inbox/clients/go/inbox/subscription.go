@@ -1,0 +1,171 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// subscription handles the deliveries of one channel, from the queue or from all its partitions.
+type subscription[T any] struct {
+	*consumer[T]
+	link      *link
+	scheduler scheduler
+	acks      *acknowledgements
+	arrivals  chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
+	finished  chan []*job
+	ended     error // Why no further delivery is accepted.
+}
+
+// subscribe returns the error that ended the subscription, once no worker is busy.
+func (c *consumer[T]) subscribe(ctx context.Context, l *link, arguments amqp.Table) error {
+	s := &subscription[T]{
+		consumer: c, link: l, scheduler: scheduler{config: c.config}, acks: newAcknowledgements(c.config.subscriptionPrefetch()),
+		arrivals: make(chan *job, c.config.Prefetch), finished: make(chan []*job, c.config.Workers),
+	}
+	closed := l.channel.NotifyClose(make(chan *amqp.Error, 1))
+	over := make(chan struct{})
+	defer close(over)
+	if err := s.open(ctx, arguments, over); err != nil {
+		return err
+	}
+	c.reporter.problems.clear(c)
+	s.run(ctx)
+	c.abandon(ctx, s.scheduler.jobs...)
+	if l.channel.IsClosed() && s.ended != errStuck {
+		return fmt.Errorf("the channel was closed: %v", <-closed)
+	}
+	return s.ended
+}
+
+// open subscribes to each queue, and forwards its deliveries until over is closed.
+func (s *subscription[T]) open(ctx context.Context, shared amqp.Table, over <-chan struct{}) error {
+	defer context.AfterFunc(ctx, s.link.cut)()
+	if err := s.checkPartitions(s.link); err != nil {
+		return err
+	}
+	if err := s.link.call(func() error { return s.link.channel.Qos(s.acks.prefetch, 0, false) }); err != nil {
+		return err
+	}
+	for _, from := range s.sources {
+		arguments := amqp.Table{}
+		maps.Copy(arguments, shared)
+		maps.Copy(arguments, from.arguments)
+		err := s.link.call(func() error {
+			// ConsumeWithContext would cancel the consumer at shutdown, which can reorder a quorum queue.
+			deliveries, err := s.link.channel.Consume(from.queue, "", false, false, false, false, arguments)
+			if err == nil {
+				go s.forward(deliveries, over)
+			}
+			return err
+		})
+		if err != nil {
+			return s.suggestPartitions(s.link, err)
+		}
+	}
+	return nil
+}
+
+func (s *subscription[T]) forward(deliveries <-chan amqp.Delivery, over <-chan struct{}) {
+	send := func(j *job) {
+		select {
+		case s.arrivals <- j:
+		case <-over:
+		}
+	}
+	for d := range deliveries {
+		send(&job{message: toDelivery(d).withOriginalRoute(), delivery: d})
+	}
+	send(nil)
+}
+
+func (s *subscription[T]) run(ctx context.Context) {
+	// The workers outlast their jobs, because growing a new stack for each message is expensive.
+	work := make(chan []*job, s.config.Workers)
+	defer close(work)
+	for range s.config.Workers {
+		go func() {
+			for jobs := range work {
+				s.advance(ctx, jobs, s.handler, s.publishParked)
+				s.finished <- jobs
+			}
+		}()
+	}
+	timer, stuck := time.NewTimer(time.Hour), s.watchdog.whenStuck()
+	defer timer.Stop()
+	for s.acceptArrived(); ctx.Err() == nil && (s.ended == nil || len(s.scheduler.jobs) > 0); s.acceptArrived() {
+		jobs, wait := s.scheduler.take()
+		if s.acks.wait(time.Now()) <= 0 || s.scheduler.needsAcknowledgements(jobs) {
+			s.acknowledge()
+		}
+		if jobs != nil {
+			work <- jobs
+			continue
+		}
+		timer.Reset(min(wait, s.acks.wait(time.Now())))
+		select {
+		case <-ctx.Done():
+		case <-timer.C:
+		case jobs := <-s.finished:
+			s.settle(jobs)
+		case j := <-s.arrivals:
+			s.accept(j)
+		case <-stuck: // Another process can take the queue over.
+			stuck = nil
+			s.acknowledge()
+			s.end(ReasonDatabase, errStuck)
+			s.link.close()
+		}
+	}
+	for s.acknowledge(); s.scheduler.running > 0; s.acknowledge() {
+		select {
+		case jobs := <-s.finished:
+			s.settle(jobs)
+		case <-stuck:
+			stuck = nil
+			s.link.close()
+		}
+	}
+}
+
+func (s *subscription[T]) acceptArrived() {
+	for range len(s.arrivals) {
+		s.accept(<-s.arrivals)
+	}
+}
+
+func (s *subscription[T]) accept(j *job) {
+	switch {
+	case s.ended != nil:
+	case s.link.channel.IsClosed():
+		s.end(ReasonBroker, errors.New("the subscription has ended"))
+	case j == nil:
+		s.end(ReasonBroker, errors.New("RabbitMQ cancelled the consumer"))
+	default:
+		s.scheduler.add(j)
+	}
+}
+
+func (s *subscription[T]) end(reason string, err error) {
+	s.ended = err
+	s.scheduler.dropUntried()
+	s.reporter.problems.set(s.consumer, reason, err.Error())
+}
+
+func (s *subscription[T]) settle(jobs []*job) {
+	for _, j := range s.scheduler.giveBack(jobs) {
+		s.acks.settle(j.delivery.DeliveryTag, j.delivery.ConsumerTag, time.Now())
+		s.outages = 0
+	}
+}
+
+func (s *subscription[T]) acknowledge() {
+	for _, a := range s.acks.take() {
+		// If the channel is closed, RabbitMQ delivers the messages again.
+		_ = s.link.call(func() error { return s.link.channel.Ack(a.tag, a.multiple) })
+	}
+}

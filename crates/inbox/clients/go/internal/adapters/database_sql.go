@@ -1,0 +1,34 @@
+//go:build ignore
+
+// The conformance suite's consumer for database/sql. ../adapters.md builds it.
+package main
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"os/signal"
+	"syscall"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+
+	"postrider/inbox"
+)
+
+func handle(ctx context.Context, m inbox.Delivery, tx *sql.Tx) error {
+	_, err := tx.ExecContext(ctx, "select handle($1, $2, $3, $4, $5)", m.ID, m.Type, m.Headers["tenant"], m.Body, m.CorrelationID)
+	return err
+}
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	options := startOptions()
+	pool := must(sql.Open("pgx", options.DatabaseURL))
+	database := inbox.SQL(pool)
+	size := 2*max(options.Workers, 1) + 1
+	pool.SetMaxOpenConns(size)
+	pool.SetMaxIdleConns(size)
+	check(inbox.ConsumeIn(ctx, reportWorker, database, handle, options))
+	fmt.Println("driver stopped")
+}
