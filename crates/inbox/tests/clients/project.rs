@@ -80,7 +80,7 @@ pub(crate) struct Example {
     /// The blocks whose introduction ends with a file name and a colon.
     files: Vec<(String, String)>,
     /// All lines of the `sh` block but the last.
-    build: String,
+    pub(crate) build: String,
     /// The last line of the `sh` block.
     pub(crate) run: String,
 }

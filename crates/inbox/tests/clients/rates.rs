@@ -1,6 +1,6 @@
 //! Measures the consumer loops, and prints Markdown tables.
 //!
-//! `cargo run --release -p postrider-inbox --example client_rates -- [PART]... [LOOP]...`
+//! `cargo run --release -p postrider-inbox --features sqlx --example client_rates -- [PART]... [LOOP]...`
 //!
 //! | Part | Measurement |
 //! | --- | --- |
@@ -30,7 +30,7 @@ use env::{TestEnv, aggregate, typed};
 use futures_util::future::try_join_all;
 use loops::{Consumer, Driver, Loop, Subject};
 use modes::Mode;
-use project::{Language, Project, run};
+use project::{Language, Project};
 use rust_driver::DriverSettings;
 use testenv::consumer::{Message, Publisher};
 use testenv::relay::Usage;
@@ -71,19 +71,12 @@ async fn compare_costs(servers: &Pair, loops: &[Loop]) -> Result<()> {
     let title = format!("CPU microseconds per message, as medians of {COST_ROUNDS} rounds");
     print_head(&title, &["Consumer", "Client", "PostgreSQL", "Broker", "Total", "Ratio"]);
     for &kind in loops {
-        let (language, build, line) = match kind {
-            Loop::Python => {
-                (Language::Python, "", r#".venv/bin/python "$CLIENTS/python/tests/handwritten.py""#)
-            }
-            Loop::Go => (
-                Language::Go,
-                r#"go build -C "$CLIENTS/go/internal/handwritten" -o "$PROJECT/handwritten""#,
-                "./handwritten",
-            ),
+        let (language, line) = match kind {
+            Loop::Python => (Language::Python, r#".venv/bin/python "$CLIENTS/python/tests/handwritten.py""#),
+            Loop::Go => (Language::Go, "./driver handwritten"),
             _ => continue,
         };
         let project = Project::of_library(language).await?;
-        run(project.shell(build)).await?;
         let mut rounds = Vec::new();
         for _ in 0..COST_ROUNDS {
             rounds.push([
