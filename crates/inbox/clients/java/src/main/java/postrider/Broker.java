@@ -5,8 +5,6 @@ import com.rabbitmq.client.ConnectionFactory;
 import com.rabbitmq.client.SocketConfigurator;
 import java.io.IOException;
 import java.net.Socket;
-import java.net.URISyntaxException;
-import java.security.GeneralSecurityException;
 import java.util.Date;
 import java.util.HashMap;
 import java.util.List;
@@ -14,8 +12,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.stream.Stream;
-import javax.net.ssl.SSLContext;
 
 /** Connects to RabbitMQ and parks messages. */
 final class Broker {
@@ -32,34 +28,6 @@ final class Broker {
             factory.setAutomaticRecoveryEnabled(false); // The consumer decides when to subscribe again.
             factory.setChannelRpcTimeout(CALL_TIMEOUT_MILLIS);
         }
-    }
-
-    /** Takes one URL, or several separated by commas. */
-    static List<ConnectionFactory> factories(String urls) {
-        return Stream.of(String.valueOf(urls).split(",\\s*(?=amqps?://)")).map(Broker::factory).toList();
-    }
-
-    static ConnectionFactory factory(String url) {
-        if (!String.valueOf(url).matches("amqps?://.*")) {
-            throw new IllegalArgumentException("the AMQP URL must start with amqp:// or amqps://");
-        }
-        var factory = new ConnectionFactory();
-        factory.setRequestedHeartbeat(8); // Detects a silent broker within 18 seconds. The URL can override it.
-        factory.setConnectionTimeout(10_000);
-        try {
-            if (url.startsWith("amqps:")) {
-                // Some versions of the client trust every certificate unless they are given a context.
-                factory.useSslProtocol(SSLContext.getDefault());
-                factory.enableHostnameVerification();
-            }
-            factory.setUri(url);
-        } catch (URISyntaxException error) {
-            // The exception's own message contains the password.
-            throw new IllegalArgumentException("invalid AMQP URL: " + error.getReason());
-        } catch (GeneralSecurityException error) {
-            throw new IllegalStateException("cannot set up TLS", error);
-        }
-        return factory;
     }
 
     /** Tries each broker, beginning with the one that worked last. */

@@ -3,6 +3,7 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicReference;
+import org.postgresql.PGConnection;
 
 /** Runs the transactions of a processor, each under the watchdog's deadlines. It is thread-safe. */
 final class Calls {
@@ -92,7 +93,9 @@ final class Calls {
         watch.connected = System.nanoTime();
         watch.hasClaimed = false; // An implementation of Transactions may repeat the transaction by itself.
         watch.connection = database;
-        if (watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
+        // The library's own idle connections are closed after a failure, but those of another pool may be dead.
+        boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
+        if (!isOwn && watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
             watchdog.distrustConnections();
             watch.abort();
             throw new Silence("a connection from the pool does not answer");

@@ -58,7 +58,7 @@ public final class Consumer {
 
     /** Takes an amqp:// or amqps:// URL, or several separated by commas, which are tried in turn. */
     public Consumer(Processor processor, String amqpUrl, String queue) {
-        this(processor, Broker.factories(amqpUrl), queue);
+        this(processor, AmqpUrl.factories(amqpUrl), queue);
     }
 
     /** Takes a connection factory, for settings that a URL cannot express. */

@@ -28,10 +28,14 @@ final class Heartbeats {
     private static final String BUSY = "select coalesce(string_agg(objid::text, ' '), '')" + SESSIONS + """
             and (state not like 'idle%' and coalesce(wait_event, '') not in ('ClientRead', 'ClientWrite', 'SyncRep')
                 or state_change > clock_timestamp() - interval '2 seconds') is not false""";
-    private static final String END_ABANDONED = "select count(pg_terminate_backend(pid))" + SESSIONS;
-    private static final String END_FROZEN = "select count(pg_terminate_backend(frozen)) from (select distinct frozen"
-            + " from unnest(?::int[]) as number, postrider.inbox_heartbeat(number) as frozen) as found"
-            + " where frozen not in (select pid" + SESSIONS + ")";
+    /** Ending the wait for a synchronous standby would reveal a commit that a failover can still lose. */
+    private static final String UNLESS_COMMITTING = " and wait_event is distinct from 'SyncRep'";
+    private static final String TERMINATE = "select count(pg_terminate_backend(pid))";
+    private static final String END_ABANDONED = TERMINATE + SESSIONS + UNLESS_COMMITTING;
+    private static final String END_FROZEN = "with frozen as materialized"
+            + " (select distinct pid from unnest(?::int[]) as number, postrider.inbox_heartbeat(number) as pid) "
+            + TERMINATE + " from frozen left join pg_stat_activity using (pid)"
+            + " where pid not in (select pid" + SESSIONS + ")" + UNLESS_COMMITTING;
 
     private final Calls calls;
     private final Set<Watch> open;

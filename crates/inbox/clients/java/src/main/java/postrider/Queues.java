@@ -76,16 +76,16 @@ final class Queues {
     }
 
     private void checkPartitions(Connection connection, int count) throws IOException {
-        int last = probe(connection, count - 1);
-        int beyond = probe(connection, count);
-        var mismatch = "partitions is " + count + ", but the queue " + name + ".";
-        if (last == AMQP.NOT_FOUND) {
-            throw new IOException(mismatch + (count - 1) + " does not exist: " + FIX);
-        } else if (beyond == AMQP.REPLY_SUCCESS) {
-            throw new IOException(mismatch + count + " exists too: " + FIX);
-        } else if (last == AMQP.ACCESS_REFUSED || beyond == AMQP.ACCESS_REFUSED) {
-            warnOnce("the number of partitions cannot be checked: the RabbitMQ user needs the configure permission on "
-                    + name + "." + (count - 1) + " and " + name + "." + count);
+        // A subscription that fails halfway would cost the messages of the other partitions a delivery each time.
+        for (int partition = count; partition >= 0; partition--) {
+            int code = probe(connection, partition);
+            if (code == AMQP.ACCESS_REFUSED) {
+                warnOnce("the number of partitions cannot be checked: the RabbitMQ user needs the configure permission"
+                        + " on " + name + ".0 to " + name + "." + count);
+            } else if (code == (partition == count ? AMQP.REPLY_SUCCESS : AMQP.NOT_FOUND)) {
+                throw new IOException("partitions is " + count + ", but the queue " + name + "." + partition
+                        + (partition == count ? " exists too: " : " does not exist: ") + FIX);
+            }
         }
         if (String.valueOf(connection.getServerProperties().get("version")).startsWith("3.")) {
             warnOnce("RabbitMQ 3 does not balance partitions: one replica consumes " + name

@@ -32,7 +32,8 @@ final class Watch {
      * Returns for how long the connection is known to have been waiting for one answer. Only the watchdog calls this.
      *
      * <p>An ORM's statements do not pass through the library. However, the driver holds a lock during each request,
-     * so a thread that asks for the transaction's state is blocked for just that long. It sends nothing.
+     * so a thread that asks for the session's warnings is blocked for just that long. It sends nothing.
+     * {@link Connection#getWarnings} would take a second lock, and keep the handler from cancelling its statement.
      */
     long waitingNanos(long now, Executor threads) {
         if (!isProbing) {
@@ -40,7 +41,7 @@ final class Watch {
             probeStarted = now;
             threads.execute(() -> {
                 try {
-                    connection.unwrap(BaseConnection.class).getTransactionState();
+                    connection.unwrap(BaseConnection.class).getQueryExecutor().getWarnings();
                 } catch (SQLException | RuntimeException closed) {
                     // A connection that has gone back to its pool is not waiting.
                 } finally {

@@ -209,7 +209,10 @@ class HelpersTest {
         var processor = new Processor(new Inbox("c"), "postgres://db/shop");
         assertThrows(IllegalArgumentException.class, () -> processor.retryFor(Duration.ZERO));
         assertThrows(IllegalStateException.class, () -> processor.runDue((received, connection) -> { }));
-        assertThrows(IllegalArgumentException.class, () -> Broker.factory(""));
+        assertThrows(IllegalArgumentException.class, () -> AmqpUrl.factories(""));
+        var consumer = new Consumer(processor, "amqp://mq", "orders");
+        assertRefused(IllegalArgumentException.class, "at least 1", () -> consumer.partitions(0));
+        assertRefused(IllegalStateException.class, "requires retryFor", () -> consumer.partitions(4));
     }
 
     private static void assertRefused(Class<? extends Exception> type, String text, Executable call) {

@@ -132,7 +132,8 @@ class ProcessorTest {
         while (runDue(succeed) == 0) {
             Thread.sleep(10);
         }
-        assertEquals(Verdict.DEFERRED, waiting.get());
+        // The message is stored, or held and then handled directly.
+        assertTrue(Set.of(Verdict.DEFERRED, Verdict.PROCESS).contains(waiting.get()));
         runDue(succeed);
         assertEquals(List.of("1", "2"), handled);
     }

@@ -1,0 +1,117 @@
+package postrider;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.time.Duration;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.parallel.Execution;
+import org.junit.jupiter.api.parallel.ExecutionMode;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+
+/** Needs DATABASE_URL: a database with the inbox. The tests mostly wait, so they run side by side. */
+@Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class DeadlinesTest {
+    private static final String LONG_STATEMENT = "set local statement_timeout = 0; select pg_sleep(10)";
+
+    private final HikariDataSource pool = new HikariDataSource();
+    private final JdbcTemplate jdbc = new JdbcTemplate(pool);
+    private final Transactions spring = new SpringTransactions(new JdbcTransactionManager(pool), pool);
+    private final AtomicInteger calls = new AtomicInteger();
+    private SilentProxy proxy;
+
+    @BeforeEach
+    void connect() throws Exception {
+        proxy = new SilentProxy();
+        pool.setDataSource(proxy.source);
+        pool.setMaximumPoolSize(4);
+    }
+
+    @AfterEach
+    void disconnect() throws Exception {
+        pool.close();
+        proxy.close();
+    }
+
+    /** Its deadline is six seconds, and a single failure rejects a message. */
+    private static Processor processor(Transactions transactions) {
+        return new Processor(new Inbox("deadlines"), transactions).attempts(1).statementTimeout(Duration.ofSeconds(1));
+    }
+
+    private void expectCalls(int count, Processor processor, Handler handler) throws InterruptedException {
+        try (processor) {
+            var message = new Message(UUID.randomUUID().toString(), new byte[0]);
+            assertEquals(Verdict.PROCESS, processor.process(message, (received, database) -> {
+                calls.incrementAndGet();
+                handler.handle(received, database);
+            }));
+        }
+        assertEquals(count, calls.get());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aCutDuringAStatementOfTheOrmCostsNoAttempt() throws Exception {
+        expectCalls(2, processor(spring), (message, database) -> {
+            assertEquals(0, database.getNetworkTimeout());
+            if (calls.get() == 1) {
+                proxy.silence();
+            }
+            jdbc.execute("select 1");
+        });
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aCutBeforeTheClaimOrTheCommitCostsNoAttempt() throws Exception {
+        var processor = processor(new Pool(proxy.source));
+        processor.check();
+        proxy.silence();
+        expectCalls(2, processor, (message, database) -> {
+            if (calls.get() == 1) {
+                proxy.silence();
+            }
+        });
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aHandlerMayOutlastTheDeadline() throws Exception {
+        expectCalls(1, processor(spring), (message, database) -> {
+            Thread.sleep(8000);
+            jdbc.execute(LONG_STATEMENT);
+        });
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aPoolWithoutRoomForHeartbeatsDoesNotBreakALongStatement() throws Exception {
+        pool.setMaximumPoolSize(1);
+        expectCalls(1, processor(spring), (message, database) -> jdbc.execute(LONG_STATEMENT));
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aWaitThatCannotBeEndedIsReported() throws Exception {
+        var reported = new CompletableFuture<String>();
+        var processor = processor(work -> {
+            reported.join();
+            spring.run(work);
+        });
+        processor.runner.calls.watchdog.listeners.add((problem, isStuck) -> {
+            if (isStuck) {
+                reported.complete(problem);
+            }
+        });
+        expectCalls(1, processor, (message, database) -> { });
+        assertTrue(reported.get().contains("has not answered for 6 s"));
+    }
+}
