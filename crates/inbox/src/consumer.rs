@@ -16,6 +16,7 @@
 mod acks;
 mod attempt;
 mod batch;
+mod broker_url;
 mod claim;
 mod compat;
 mod connect;
@@ -24,12 +25,16 @@ mod counters;
 #[cfg(test)]
 mod decisions;
 mod deferred;
+mod driver;
+mod errors;
 mod event;
 mod fallbacks;
 mod gap;
 mod handle;
+mod heartbeat;
 mod job;
 mod liveness;
+mod loan;
 mod outcome;
 mod parking;
 mod partitions;
@@ -45,28 +50,39 @@ mod step;
 mod store;
 mod subscription;
 mod transaction;
+#[cfg(test)]
+mod url_tests;
+mod watch;
 
+use std::marker::PhantomData;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::select;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::RwLock;
+use tokio::sync::watch::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+pub use broker_url::connect_broker;
 pub use compat::*;
-pub use connect::{BoxError, Connect, Database, Urls};
+pub use connect::{Connect, Database, Urls};
 pub use counters::{ConsumerMetrics, Counts};
+pub use errors::BoxError;
 pub use event::Event;
+#[cfg(feature = "sqlx")]
+pub use handle::HandleSqlx;
 pub use handle::{Gap, GapAnswer, Handle, HandleError};
 pub use outcome::Outcome;
-pub use postrider_amqp::connect as connect_broker;
 pub use retry::Retry;
 pub use status::{Health, NotReady, Status};
 
 use crate::inbox::Inbox;
+use connections::Connections;
 use deferred::Dispatcher;
+use driver::postgres::PostgresDriver;
+use driver::{Driver, PROMPT};
 use fallbacks::Fallbacks;
 use liveness::Liveness;
 use partitions::Partitions;
@@ -161,7 +177,7 @@ impl Settings {
 }
 
 /// State shared by all sessions and workers.
-struct Shared<C, H> {
+struct Shared {
     settings: Settings,
     batches: Batches,
     partitions: Option<Partitions>,
@@ -171,12 +187,11 @@ struct Shared<C, H> {
     /// Whether the database has been asked for deferred messages that this loop will not retry.
     checked_stranded: AtomicBool,
     inbox: Inbox,
-    connect: C,
-    handler: H,
+    connections: Connections,
     metrics: Arc<ConsumerMetrics>,
     health: Health,
     /// Whether the application has asked the consumer to stop.
-    stopping: watch::Sender<bool>,
+    stopping: Sender<bool>,
     liveness: Liveness,
     /// Every attempt holds this lock, exclusively if its message must run alone.
     turn: Arc<RwLock<()>>,
@@ -184,7 +199,7 @@ struct Shared<C, H> {
     turns_until: Mutex<Instant>,
 }
 
-impl<C, H> Shared<C, H> {
+impl Shared {
     fn request_stop(&self) {
         self.health.set_stopped();
         self.stopping.send_replace(true);
@@ -260,15 +275,43 @@ impl<C, H> Shared<C, H> {
 /// #     Ok(())
 /// # }
 /// ```
-pub struct Consumer<C, H>(Arc<Shared<C, H>>);
+pub struct Consumer<C, H>(Arc<Shared>, PhantomData<Arc<(C, H)>>);
 
 impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
     /// recorder that is installed at this point.
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
+        Self::with_driver(settings, inbox, Box::new(PostgresDriver { connect, handler: Arc::new(handler) }))
+    }
+}
+
+#[cfg(feature = "sqlx")]
+impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
+    /// Like [`new`](Consumer::new), but the handler receives an sqlx transaction from `pool`. `broker` has the form of
+    /// [`Urls::broker`].
+    ///
+    /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
+    /// up to `workers + 1` connections, or `2 * workers + 1` with [`retry_for`](Self::retry_for). If a connection goes
+    /// silent or leads to a standby, the consumer closes it and the pool's idle ones.
+    pub fn with_pool(
+        settings: Settings,
+        inbox: Inbox,
+        broker: impl Into<String>,
+        pool: sqlx::PgPool,
+        handler: H,
+    ) -> Self {
+        let driver = driver::sqlx::SqlxDriver { broker: broker.into(), pool, handler: Arc::new(handler) };
+        Self::with_driver(settings, inbox, Box::new(driver))
+    }
+}
+
+impl<C, H> Consumer<C, H> {
+    fn with_driver(settings: Settings, inbox: Inbox, driver: Box<dyn Driver>) -> Self {
         let settings = settings.clamped();
         let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
-        Self(Arc::new(Shared {
+        let health = Health::new(Arc::clone(&metrics));
+        let shared = Shared {
+            connections: Connections::new(driver, settings.workers, health.clone()),
             settings,
             batches: Batches { size: 1, wait: Duration::ZERO },
             partitions: None,
@@ -277,15 +320,14 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
             fallbacks: Fallbacks::default(),
             checked_stranded: AtomicBool::new(false),
             inbox,
-            connect,
-            handler,
-            health: Health::new(Arc::clone(&metrics)),
-            stopping: watch::Sender::new(false),
+            health,
+            stopping: Sender::new(false),
             metrics,
-            liveness: Liveness::new(),
+            liveness: Liveness::default(),
             turn: Arc::default(),
             turns_until: Mutex::new(Instant::now()),
-        }))
+        };
+        Self(Arc::new(shared), PhantomData)
     }
 
     /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. Raise
@@ -331,6 +373,16 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         self
     }
 
+    /// Sets how long the database may stay silent before a connection counts as dead. The consumer then reports
+    /// [`NotReady::Database`], replaces its connections, and repeats the attempt without counting it.
+    ///
+    /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
+    #[must_use]
+    pub fn database_timeout(mut self, timeout: Duration) -> Self {
+        self.unshared().connections.timeout = timeout.clamp(PROMPT, LONGEST);
+        self
+    }
+
     /// Calls `listener` when a message has been handled, skipped, parked or deferred, and after each failure that will
     /// be retried. It receives the duration of the attempt from claim to commit, or the message's share of its batch.
     /// Several workers can call it at once, and it must not block.
@@ -343,7 +395,7 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
         self
     }
 
-    fn unshared(&mut self) -> &mut Shared<C, H> {
+    fn unshared(&mut self) -> &mut Shared {
         Arc::get_mut(&mut self.0).expect("only `run` shares the state, and it takes the consumer")
     }
 
@@ -440,9 +492,9 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
 }
 
 /// Changes the status to stopped if the future of [`Consumer::run`] is dropped.
-struct StopOnDrop<'a, C, H>(&'a Shared<C, H>);
+struct StopOnDrop<'a>(&'a Shared);
 
-impl<C, H> Drop for StopOnDrop<'_, C, H> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.request_stop();
     }

@@ -211,7 +211,7 @@ impl Inbox {
     }
 
     /// Restores the baseline of a new aggregate, which was rolled back with the message's claim.
-    pub(crate) async fn set_baseline(&self, client: &Client, message: Message<'_>) -> Result<(), Error> {
+    async fn set_baseline(&self, client: &Client, message: Message<'_>) -> Result<(), Error> {
         let Some((aggregate, seq)) = self.baseline(message) else { return Ok(()) };
         let parameters: &Parameters<'_> = &[
             (&self.consumer, Type::TEXT),
@@ -228,7 +228,7 @@ impl Inbox {
         }
     }
 
-    pub(crate) async fn record(
+    async fn record(
         &self,
         client: &Client,
         message: Message<'_>,

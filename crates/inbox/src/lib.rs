@@ -52,18 +52,23 @@
 //!
 //! [`INBOX_SQL`] creates the database objects. The consumer's login must be a member of `postrider_consumer`.
 //!
+//! The [`outbox`] module writes events.
+//!
 //! # Features
 //!
 //! - `consumer` (default): the [`consumer`] module, a complete consumer loop that retries, defers or parks the
 //!   messages that fail.
-//! - `sqlx`: claims inside an sqlx transaction.
+//! - `sqlx`: events and claims in sqlx transactions, and a consumer that uses the application's pool.
 
 #[cfg(feature = "consumer")]
 pub mod consumer;
 mod error;
 mod inbox;
+pub mod outbox;
 #[cfg(feature = "sqlx")]
 pub mod sqlx;
+#[cfg(feature = "sqlx")]
+mod sqlx_query;
 mod two_phase;
 
 pub use error::Error;

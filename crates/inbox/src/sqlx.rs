@@ -1,4 +1,4 @@
-//! Claiming, committing and recording failures with sqlx.
+//! Writing events, claiming, committing and recording failures with sqlx.
 //!
 //! ```
 //! use postrider_inbox::{Inbox, Message, Verdict};
@@ -37,12 +37,14 @@
 //! # }
 //! ```
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 use crate::error::Error;
 use crate::inbox::{CLAIM, Failed, Inbox, Message, SET_BASELINE, Verdict, can_skip_baseline, storable_texts};
+use crate::outbox::{Call, NewEvent, OutboxError};
+use crate::sqlx_query::fetch_optional;
 
 impl Inbox {
     /// Like [`Inbox::claim`], in an sqlx transaction. The first call on a connection takes an extra round
@@ -140,4 +142,42 @@ impl Inbox {
 pub async fn commit(mut transaction: Transaction<'_, Postgres>) -> Result<(), sqlx::Error> {
     transaction.execute("savepoint postrider_commit").await?;
     transaction.commit().await
+}
+
+/// Like [`outbox::emit`](crate::outbox::emit), in an sqlx transaction.
+pub async fn emit(
+    transaction: &mut Transaction<'_, Postgres>,
+    event: NewEvent,
+) -> Result<String, OutboxError> {
+    run(transaction, Call::emit(event)?).await
+}
+
+/// Like [`outbox::schedule`](crate::outbox::schedule), in an sqlx transaction.
+pub async fn schedule(
+    transaction: &mut Transaction<'_, Postgres>,
+    event: NewEvent,
+    due_at: impl Into<SystemTime>,
+    name: Option<&str>,
+) -> Result<String, OutboxError> {
+    run(transaction, Call::schedule(event, due_at.into(), name)?).await
+}
+
+/// Like [`outbox::cancel`](crate::outbox::cancel), in an sqlx transaction.
+pub async fn cancel(transaction: &mut Transaction<'_, Postgres>, id: &str) -> Result<(), OutboxError> {
+    run(transaction, Call::cancel(id)).await.map(drop)
+}
+
+/// Like [`outbox::cancel_timer`](crate::outbox::cancel_timer), in an sqlx transaction.
+pub async fn cancel_timer(
+    transaction: &mut Transaction<'_, Postgres>,
+    aggregate_type: &str,
+    aggregate_id: &str,
+    name: &str,
+) -> Result<(), OutboxError> {
+    run(transaction, Call::cancel_timer(aggregate_type, aggregate_id, name)).await.map(drop)
+}
+
+async fn run(connection: &mut PgConnection, call: Call) -> Result<String, OutboxError> {
+    let row = fetch_optional(connection, &call.statement(), &call.parameters()).await?;
+    Ok(row.ok_or(sqlx::Error::RowNotFound)?.try_get(0)?)
 }

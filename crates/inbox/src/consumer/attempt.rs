@@ -1,27 +1,26 @@
 //! Makes one attempt at a message: claims it, runs the handler and commits. This needs no broker.
 
-use std::any::Any;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
-use tokio::select;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 use tokio::time::{Instant, timeout};
-use tokio_postgres::Transaction;
 use tokio_postgres::error::SqlState;
 use tracing::{Instrument as _, Span};
 
 use super::Shared;
 use super::claim::{Claim, Claimed};
-use super::connect::{Connect, Database, describe};
+use super::errors::{
+    MAX_SOURCES, Panic, Summary, Unanswered, chain, describe, is_bad_argument, is_conflict, is_invalid,
+    sqlstate,
+};
 use super::event::Event;
-use super::handle::{Handle, HandleError};
+use super::handle::HandleError;
 use super::job::Job;
+use super::loan::Loan;
 use super::outcome::Outcome;
 use super::result::StepResult;
-use super::transaction::{State, commit, is_conflict, roll_back, sqlstate};
-use crate::error::Error;
+use super::transaction::{State, Transaction};
 use crate::inbox::Verdict;
 
 /// The permission to run a handler, either beside others or alone.
@@ -30,7 +29,7 @@ pub(super) struct Turn {
     _exclusive: Option<OwnedRwLockWriteGuard<()>>,
 }
 
-impl<C: Connect, H: Handle> Shared<C, H> {
+impl Shared {
     /// Waits until other handlers allow an attempt. Waiting for an exclusive turn keeps them from starting.
     pub(super) async fn turn(&self, exclusive: bool) -> Turn {
         let lock = Arc::clone(&self.turn);
@@ -41,57 +40,38 @@ impl<C: Connect, H: Handle> Shared<C, H> {
         }
     }
 
-    /// Makes an attempt as soon as other handlers allow it, and sends heartbeats meanwhile.
-    pub(super) async fn in_turn<T>(&self, exclusive: bool, attempt: impl Future<Output = T>) -> T {
-        let _turn = self.turn(exclusive).await;
-        self.with_heartbeats(attempt).await
-    }
-
-    async fn with_heartbeats<T>(&self, attempt: impl Future<Output = T>) -> T {
-        select! {
-            biased;
-            result = attempt => result,
-            never = self.send_heartbeats() => match never {},
-        }
-    }
-
-    /// Makes an attempt at one message. It waits for a turn unless it is given one, and leaves that in `turn`. A
-    /// connection that can be reused is left in `idle`.
-    pub(super) async fn attempt(
-        &self,
-        job: &mut Job,
-        idle: &mut Option<Database>,
-        turn: &mut Option<Turn>,
-    ) -> StepResult {
+    /// Makes an attempt at one message. It waits for a turn unless it is given one, and leaves that in `turn`.
+    pub(super) async fn attempt(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
         if let Some(defect) = self.defect(job) {
             return defect;
         }
-        let mut database = match self.take_database(idle).await {
-            Ok(database) => database,
-            Err(error) => return StepResult::Outage(describe(&*error)),
-        };
+        // The turn comes first, because its holder may need the last connection of a pool.
         if turn.is_none() {
             *turn = Some(self.turn(job.history.alone).await);
         }
+        let mut loan = match self.connections.borrow().await {
+            Ok(loan) => loan,
+            Err(error) => return StepResult::Outage(describe(&*error)),
+        };
+        let watch = loan.watch();
         let (started, limit) = (Instant::now(), self.settings.handle_limit);
         let attempt = async {
             match &job.taken {
                 Some(taken) => {
-                    self.transact(&job.event, &Claim::for_retry(taken, &job.event.body), &mut database).await
+                    self.transact(&job.event, &Claim::for_retry(taken, &job.event.body), &mut loan).await
                 }
-                None => self.attempt_delivery(job, &mut database).await,
+                None => self.attempt_delivery(job, &mut loan).await,
             }
         };
-        let result = self.with_heartbeats(Box::pin(timeout(limit, attempt))).await;
+        let result = self.with_heartbeats(&watch, Box::pin(timeout(limit, attempt))).await;
         job.duration = started.elapsed();
-        let Ok(result) = result else {
-            // Dropping the connection aborts its transaction.
-            return StepResult::TimedOut(format!("it was not handled within {limit:?}"));
-        };
-        if !matches!(result, StepResult::Lost(_) | StepResult::Outage(_)) {
-            *idle = Some(database);
+        // After a cancellation, the end of the loan closes the connection, which aborts its transaction.
+        match result {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => StepResult::TimedOut(format!("it was not handled within {limit:?}")),
+            Err(error) if error.is::<Unanswered>() => StepResult::Outage(describe(&*error)),
+            Err(error) => StepResult::Lost(describe(&*error)),
         }
-        result
     }
 
     /// Finds what keeps a message from being claimed at all.
@@ -106,25 +86,26 @@ impl<C: Connect, H: Handle> Shared<C, H> {
     }
 
     /// Makes an attempt at a message from the broker. For a redelivery, the attempt counts even if the process dies.
-    async fn attempt_delivery(&self, job: &Job, database: &mut Database) -> StepResult {
+    async fn attempt_delivery(&self, job: &Job, loan: &mut Loan<'_>) -> StepResult {
         let claim = self.claim_for(&job.event);
         if job.event.redelivered {
             // Deferred messages are retried beside the only worker.
             let alone = job.history.alone || (self.settings.workers == 1 && !claim.in_order);
-            match self.note_start(database, &claim, alone).await {
+            match self.note_start(loan, &claim, alone).await {
                 // The claim reports an unusable id.
-                Ok(None) | Err(Error::Argument(_)) => {}
+                Err(error) if is_bad_argument(&*error) => {}
+                Ok(None) => {}
                 Ok(Some(refusal)) => return refusal,
-                Err(error) => return StepResult::Outage(describe(&error)),
+                Err(error) => return StepResult::Outage(describe(&*error)),
             }
         }
-        let result = self.transact(&job.event, &claim, database).await;
+        let result = self.transact(&job.event, &claim, loan).await;
         match result {
             // Deferring the message removes the note.
             StepResult::Early | StepResult::Invalid(_) if claim.in_order => return result,
             StepResult::Settled(Outcome::Stale) | StepResult::Early | StepResult::Invalid(_) => {
-                if let Err(error) = self.cancel_note(database, claim.id).await {
-                    return StepResult::Outage(describe(&error));
+                if let Err(error) = self.cancel_note(loan, claim.id).await {
+                    return StepResult::Outage(describe(&*error));
                 }
             }
             // The row of a completed id has no note.
@@ -137,29 +118,25 @@ impl<C: Connect, H: Handle> Shared<C, H> {
     }
 
     /// Claims, handles and commits, or rolls back.
-    async fn transact(&self, event: &Event, claim: &Claim<'_>, database: &mut Database) -> StepResult {
-        let transaction = match database.begin_claim(&self.inbox, claim, false).await {
-            Ok((_, Claimed::Defer)) => return StepResult::Behind,
-            Ok((transaction, Claimed::Verdict(Verdict::Process))) => transaction,
-            Ok((_, Claimed::Verdict(Verdict::Duplicate))) => {
-                return StepResult::Settled(Outcome::Duplicate);
-            }
-            Ok((_, Claimed::Verdict(Verdict::Stale))) => return StepResult::Settled(Outcome::Stale),
-            Ok((_, Claimed::Verdict(Verdict::Early))) => return StepResult::Early,
-            Ok((_, Claimed::Verdict(Verdict::Mismatch))) => return StepResult::Mismatch,
-            Err(error @ (Error::Argument(_) | Error::TwoPhase(_))) => {
-                return StepResult::Invalid(describe(&error));
-            }
-            Err(error) if is_conflict(&error) => return StepResult::Conflict(describe(&error)),
-            Err(error) => return StepResult::Outage(describe(&error)),
+    async fn transact(&self, event: &Event, claim: &Claim<'_>, loan: &mut Loan<'_>) -> StepResult {
+        let (mut transaction, claimed) = match self.begin_claim(loan, claim, false).await {
+            Ok(begun) => begun,
+            Err(error) if is_invalid(&*error) => return StepResult::Invalid(describe(&*error)),
+            Err(error) if is_conflict(&*error) => return StepResult::Conflict(describe(&*error)),
+            Err(error) => return StepResult::Outage(describe(&*error)),
         };
-        let (error, state) = match self.call_handler(event, &transaction).await {
-            Ok(()) => match commit(transaction).await {
+        if let Some(result) = without_handler(claimed) {
+            transaction.abort().await;
+            return result;
+        }
+        let (error, state) = match self.call_handler(event, &mut transaction).await {
+            Ok(()) => match transaction.commit_guarded().await {
                 Ok(()) => return StepResult::Settled(Outcome::Process),
                 // After a connection error the outcome is unknown, and the next claim reveals it.
-                Err((error, state)) => (HandleError::from(error), state),
+                Err((error, _)) if error.is::<Unanswered>() => return StepResult::Outage(describe(&*error)),
+                Err((error, state)) => (HandleError::Transient(error), state),
             },
-            Err(error) => (error, roll_back(transaction).await),
+            Err(error) => (error, transaction.roll_back_guarded().await),
         };
         after_handler(&error, state)
     }
@@ -168,23 +145,35 @@ impl<C: Connect, H: Handle> Shared<C, H> {
     pub(super) async fn call_handler(
         &self,
         event: &Event,
-        transaction: &Transaction<'_>,
+        transaction: &mut Transaction<'_>,
     ) -> Result<(), HandleError> {
         let (mut span, started) = (Span::none(), Instant::now());
         let call = async {
-            span = self.handler.span(event);
+            span = self.connections.driver.span(event);
             if !span.is_disabled() {
                 let queue = &self.settings.queue;
                 span.record("otel.name", format!("process {queue}"));
                 span.record("messaging.destination.name", queue);
                 span.record("messaging.consumer.group.name", self.inbox.consumer());
             }
-            async { self.handler.handle(event, transaction).await }.instrument(span.clone()).await
+            transaction.handle(event).instrument(span.clone()).await
         };
-        let result = AssertUnwindSafe(call).catch_unwind().await;
+        let result = Panic::catch("the handler", call).await;
         self.metrics.handler_took(started.elapsed());
-        let result = result.unwrap_or_else(|panic| Err(HandleError::transient(Panic::of(&*panic))));
-        result.inspect_err(|error| trace_failure(&span, event, error))
+        let result = result.unwrap_or_else(|panic| Err(HandleError::transient(panic)));
+        result.map_err(|failure| summarize(&span, event, failure))
+    }
+}
+
+/// Returns the result of a claim after which the handler does not run.
+fn without_handler(claimed: Claimed) -> Option<StepResult> {
+    match claimed {
+        Claimed::Defer => Some(StepResult::Behind),
+        Claimed::Verdict(Verdict::Process) => None,
+        Claimed::Verdict(Verdict::Duplicate) => Some(StepResult::Settled(Outcome::Duplicate)),
+        Claimed::Verdict(Verdict::Stale) => Some(StepResult::Settled(Outcome::Stale)),
+        Claimed::Verdict(Verdict::Early) => Some(StepResult::Early),
+        Claimed::Verdict(Verdict::Mismatch) => Some(StepResult::Mismatch),
     }
 }
 
@@ -206,15 +195,19 @@ pub(super) fn after_handler(failure: &HandleError, state: State) -> StepResult {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the handler panicked: {0}")]
-struct Panic(String);
-
-impl Panic {
-    fn of(payload: &(dyn Any + Send)) -> Self {
-        let text = payload.downcast_ref().copied().or_else(|| payload.downcast_ref().map(String::as_str));
-        Self(text.unwrap_or("no message").to_owned())
-    }
+/// Logs a handler's error and replaces it with a summary. Its methods are the application's code, and can panic too.
+fn summarize(span: &Span, event: &Event, failure: HandleError) -> HandleError {
+    let wrap =
+        if matches!(failure, HandleError::Poison(_)) { HandleError::Poison } else { HandleError::Transient };
+    let summary = catch_unwind(AssertUnwindSafe(move || {
+        let (HandleError::Transient(error) | HandleError::Poison(error)) = &failure;
+        let summary = wrap(Summary::of(&**error).into());
+        // A subscriber would follow a cycle of sources for ever.
+        let is_finite = chain(&**error).count() < MAX_SOURCES;
+        trace_failure(span, event, if is_finite { &failure } else { &summary });
+        summary
+    }));
+    summary.unwrap_or_else(|payload| wrap(Panic::of("the handler's error", &*payload).into()))
 }
 
 /// Marks the handler's span as failed, and logs the error in it. `Debug` shows a backtrace if the error has one.

@@ -11,15 +11,15 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::after_handler;
-use super::claim::{Claimed, declare_claims};
-use super::connect::{BoxError, Connect, Database, describe};
-use super::handle::{Handle, HandleError};
+use super::claim::{Claimed, claim_next, declare_claims};
+use super::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
+use super::handle::HandleError;
+use super::loan::Loan;
 use super::outcome::Outcome;
 use super::result::StepResult;
 use super::runner::Runner;
 use super::scheduler::Delivery;
-use super::transaction::{State, claim_next, commit, is_conflict, roll_back, sqlstate};
-use crate::error::Error;
+use super::transaction::State;
 use crate::inbox::Verdict;
 
 /// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
@@ -38,36 +38,30 @@ pub(super) enum BatchEnd {
     Outage,
 }
 
-impl<C: Connect, H: Handle> Runner<C, H> {
-    /// A connection that can be reused is left in `idle`.
-    pub(super) async fn work_on_batch(self, batch: &mut [Delivery], idle: &mut Option<Database>) -> BatchEnd {
+impl Runner {
+    pub(super) async fn work_on_batch(self, batch: &mut [Delivery]) -> BatchEnd {
         batch[0].batchable = false;
         let mut outcomes = Vec::new();
-        let Err(error) = self.try_batch(batch, idle, &mut outcomes).await else {
+        let Err(error) = self.try_batch(batch, &mut outcomes).await else {
             return BatchEnd::Committed(outcomes.len());
         };
         tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
         if is_conflict(&*error) {
             self.take_turns();
-        } else if outcomes.is_empty()
-            && !matches!(error.downcast_ref(), Some(Error::Argument(_) | Error::TwoPhase(_)))
-        {
+        } else if outcomes.is_empty() && !is_invalid(&*error) {
             return BatchEnd::Outage;
         }
         BatchEnd::Committed(0)
     }
 
     /// On success, leaves the outcomes of the committed messages in `outcomes`.
-    async fn try_batch(
-        &self,
-        batch: &mut [Delivery],
-        idle: &mut Option<Database>,
-        outcomes: &mut Vec<Outcome>,
-    ) -> Result<(), BoxError> {
+    async fn try_batch(&self, batch: &mut [Delivery], outcomes: &mut Vec<Outcome>) -> Result<(), BoxError> {
         let shared = &self.shared;
-        let mut database = shared.take_database(idle).await?;
+        let _turn = shared.turn(false).await;
+        let mut loan = shared.connections.borrow().await?;
         let started = Instant::now();
-        let failure = shared.in_turn(false, self.attempt_batch(batch, &mut database, outcomes)).await?;
+        let failure =
+            shared.with_heartbeats(&loan.watch(), self.attempt_batch(batch, &mut loan, outcomes)).await??;
         let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
         if let Some((error, state)) = failure {
             let index = outcomes.len() - 1;
@@ -83,15 +77,11 @@ impl<C: Connect, H: Handle> Runner<C, H> {
             batch[index].job.duration = share;
             shared.decide(&mut batch[index].job, &result);
             outcomes.clear();
-            if state == State::Lost {
-                return Ok(());
-            }
         }
         for (delivery, outcome) in batch.iter_mut().zip(outcomes) {
             delivery.job.duration = share;
             shared.decide(&mut delivery.job, &StepResult::Settled(*outcome));
         }
-        *idle = Some(database);
         Ok(())
     }
 
@@ -100,7 +90,7 @@ impl<C: Connect, H: Handle> Runner<C, H> {
     async fn attempt_batch(
         &self,
         batch: &mut [Delivery],
-        database: &mut Database,
+        loan: &mut Loan<'_>,
         outcomes: &mut Vec<Outcome>,
     ) -> Result<Option<(HandleError, State)>, BoxError> {
         let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
@@ -108,32 +98,35 @@ impl<C: Connect, H: Handle> Runner<C, H> {
         let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
         let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
         let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
-        let (transaction, mut claimed) =
-            timeout(limit, database.begin_claim(&shared.inbox, &claims[0], take_turn)).await??;
-        if let Err(error) = timeout(limit, declare_claims(&shared.inbox, &transaction, &claims[1..])).await? {
+        let (mut transaction, mut claimed) =
+            timeout(limit, shared.begin_claim(loan, &claims[0], take_turn)).await??;
+        if let Err(error) =
+            timeout(limit, declare_claims(&shared.inbox, &mut transaction, &claims[1..])).await?
+        {
             // Any of the messages may have an id that the database cannot store.
             for delivery in batch {
                 delivery.batchable = false;
             }
-            return Err(error.into());
+            return Err(transaction.fail(error).await);
         }
         for (index, delivery) in batch.iter_mut().enumerate() {
             let event = &delivery.job.event;
             if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
                 if index == 0 {
+                    transaction.abort().await;
                     return Ok(None);
                 }
                 break;
             }
             if index > 0 {
                 delivery.batchable = false;
-                claimed = match timeout(limit, claim_next(&transaction)).await? {
+                claimed = match timeout(limit, claim_next(&mut transaction)).await? {
                     Ok(next) => next,
-                    Err(error) if is_guard_error(&error) => {
-                        let state = timeout(limit, roll_back(transaction)).await?;
+                    Err(error) if is_guard_error(&*error) => {
+                        let state = timeout(limit, transaction.roll_back_guarded()).await?;
                         return Ok(Some((HandleError::transient(error), state)));
                     }
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(transaction.fail(error).await),
                 };
             }
             let Claimed::Verdict(verdict) = claimed else {
@@ -147,17 +140,17 @@ impl<C: Connect, H: Handle> Runner<C, H> {
                 Verdict::Early | Verdict::Mismatch => break,
             });
             if verdict == Verdict::Process
-                && let Err(error) = timeout(limit, shared.call_handler(event, &transaction)).await?
+                && let Err(error) = timeout(limit, shared.call_handler(event, &mut transaction)).await?
             {
-                return Ok(Some((error, timeout(limit, roll_back(transaction)).await?)));
+                return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
             }
         }
-        match timeout(limit, commit(transaction)).await? {
+        match timeout(limit, transaction.commit_guarded()).await? {
             Ok(()) => Ok(None),
-            Err((error, state)) if is_guard_error(&error) && outcomes.last() == Some(&Outcome::Process) => {
-                Ok(Some((error.into(), state)))
+            Err((error, state)) if is_guard_error(&*error) && outcomes.last() == Some(&Outcome::Process) => {
+                Ok(Some((HandleError::Transient(error), state)))
             }
-            Err((error, _)) => Err(error.into()),
+            Err((error, _)) => Err(error),
         }
     }
 

@@ -1,11 +1,13 @@
 //! The consumer's claims. With `retry_for`, they also ask whether the aggregate has deferred messages.
 
-use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
 
 use super::Shared;
+use super::errors::BoxError;
 use super::event::Event;
 use super::job::Taken;
+use super::loan::Loan;
+use super::transaction::Transaction;
 use crate::error::Error;
 use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
 
@@ -40,7 +42,37 @@ impl Claimed {
     }
 }
 
-impl<C, H> Shared<C, H> {
+impl Shared {
+    /// Checks that claims work, by claiming a dummy id and rolling back. The id is random, so that a process frozen
+    /// during the check blocks no other.
+    pub(super) async fn check_database(&self) -> Result<(), BoxError> {
+        let mut loan = self.connections.borrow().await?;
+        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
+        let claim = Claim { id: &id, in_order: self.policy.defers(), ..Claim::default() };
+        let (transaction, _) = self.begin_claim(&mut loan, &claim, false).await?;
+        transaction.roll_back().await
+    }
+
+    /// Begins a transaction and claims a message in it.
+    ///
+    /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
+    pub(super) async fn begin_claim<'a>(
+        &self,
+        loan: &'a mut Loan<'_>,
+        claim: &Claim<'_>,
+        take_turn: bool,
+    ) -> Result<(Transaction<'a>, Claimed), BoxError> {
+        let mut transaction = loan.begin_guarded().await?;
+        if take_turn {
+            let call = "select pg_advisory_xact_lock(1886352245, hashtext(encode($1, 'hex')))::text";
+            transaction.query(call, &[(&self.inbox.consumer().as_bytes(), Type::BYTEA)]).await?;
+        }
+        match claim.make(&self.inbox, &mut transaction).await {
+            Ok(claimed) => Ok((transaction, claimed)),
+            Err(error) => Err(transaction.fail(error).await),
+        }
+    }
+
     /// Returns the claim for a message that the broker has delivered.
     pub(super) fn claim_for<'a>(&self, event: &'a Event) -> Claim<'a> {
         let (in_order, aggregate) = (self.policy.defers(), event.aggregate());
@@ -70,7 +102,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Makes the claim in one round trip.
-    pub(super) async fn make(&self, inbox: &Inbox, transaction: &Transaction<'_>) -> Result<Claimed, Error> {
+    async fn make(&self, inbox: &Inbox, transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
         let hash = content_sha256(self.body);
         let parameters: &Parameters<'_> = &[
             (&inbox.consumer(), Type::TEXT),
@@ -84,16 +116,18 @@ impl<'a> Claim<'a> {
         ];
         let (call, parameters) =
             if self.in_order { (CLAIM_IN_ORDER, parameters) } else { (CLAIM, &parameters[..7]) };
-        Claimed::parse(transaction.query_typed_one(call, parameters).await?.try_get(0)?)
+        let row = transaction.query_one(&format!("{call} as verdict, pg_backend_pid()"), parameters).await?;
+        transaction.set_backend(row.try_get("pg_backend_pid")?);
+        Ok(Claimed::parse(row.try_get("verdict")?)?)
     }
 }
 
 /// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
 pub(super) async fn declare_claims(
     inbox: &Inbox,
-    transaction: &Transaction<'_>,
+    transaction: &mut Transaction<'_>,
     claims: &[Claim<'_>],
-) -> Result<(), Error> {
+) -> Result<(), BoxError> {
     let function = if claims.iter().any(|it| it.in_order) { "inbox_claim_in_order" } else { "inbox_claim" };
     let call = format!(
         "declare postrider_claims no scroll cursor for
@@ -113,6 +147,12 @@ pub(super) async fn declare_claims(
         (&seqs, Type::INT8_ARRAY),
         (&hashes, Type::BYTEA_ARRAY),
     ];
-    transaction.query_typed(&call, parameters).await?;
+    transaction.query(&call, parameters).await?;
     Ok(())
+}
+
+/// Makes the next claim that [`declare_claims`] prepared. Like the guard, its cursor exists only in the
+/// consumer's transaction, so the claim fails if a handler has ended that.
+pub(super) async fn claim_next(transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
+    Ok(Claimed::parse(&transaction.execute("fetch postrider_claims").await?.unwrap_or_default())?)
 }

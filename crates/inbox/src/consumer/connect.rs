@@ -4,9 +4,6 @@ use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
-use lapin::ConnectionProperties;
-use lapin::tcp::OwnedTLSConfig;
-use lapin::types::LongString;
 use postrider_credentials::libpq::{Host, Settings, warn_unencrypted};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
@@ -14,27 +11,8 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSess
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::error::Error;
-
-/// A boxed, thread-safe error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Formats an error with its sources. tokio-postgres's top-level message is only `db error`.
-pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        next = cause.source();
-    }
-    if matches!(error.downcast_ref(), Some(Error::NotInstalled(_))) {
-        text.push_str("; run `postrider init --inbox`, and grant postrider_consumer to the consumer's role");
-    }
-    text
-}
+use super::broker_url::connect_any;
+use super::errors::{BoxError, describe};
 
 /// A connection factory, called at startup and for every reconnect.
 pub trait Connect: Send + Sync + 'static {
@@ -49,10 +27,6 @@ pub trait Connect: Send + Sync + 'static {
 /// A PostgreSQL client and the task that drives its connection.
 pub struct Database {
     pub(super) client: Client,
-    /// The `SET LOCAL` statements that start each transaction.
-    pub(super) overrides: String,
-    /// Whether handlers must run in READ COMMITTED, because the inbox is too old for the session's default.
-    pub(super) read_committed: bool,
     /// Aborted on drop.
     _driver: JoinSet<()>,
 }
@@ -69,7 +43,7 @@ impl Database {
             // Connection errors also surface in the client's calls.
             let _ = connection.await;
         });
-        Self { client, overrides: String::new(), read_committed: false, _driver: driver }
+        Self { client, _driver: driver }
     }
 }
 
@@ -94,23 +68,7 @@ impl fmt::Debug for Urls {
 
 impl Connect for Urls {
     async fn broker(&self) -> Result<lapin::Connection, BoxError> {
-        let properties =
-            ConnectionProperties::default().with_connection_name(LongString::from("postrider-inbox"));
-        let mut last_error = BoxError::from("no broker is configured");
-        for url in broker_urls(&self.broker) {
-            let connecting = postrider_amqp::connect(&url, properties.clone(), OwnedTLSConfig::default());
-            match tokio::time::timeout(BROKER_TIMEOUT, connecting).await {
-                Ok(Ok(connection)) => return Ok(connection),
-                // The error for some malformed URLs quotes them, with their password.
-                Ok(Err(error)) if describe(&error).contains(&url) => {
-                    last_error =
-                        "the broker's URL must have the form amqp://user:password@host:port/vhost".into();
-                }
-                Ok(Err(error)) => last_error = error.into(),
-                Err(late) => last_error = late.into(),
-            }
-        }
-        Err(last_error)
+        connect_any(&self.broker).await
     }
 
     async fn database(&self) -> Result<Database, BoxError> {
@@ -132,25 +90,6 @@ impl Connect for Urls {
             None => last_error,
         })
     }
-}
-
-/// How long to wait for one broker before trying the next.
-const BROKER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Splits a list of URLs, and adds a heartbeat with which the broker notices a frozen consumer within 24 seconds.
-fn broker_urls(list: &str) -> Vec<String> {
-    let mut urls: Vec<String> = Vec::new();
-    for part in list.split(',') {
-        let starts_url = ["amqp://", "amqps://"].iter().any(|scheme| part.trim_start().starts_with(scheme));
-        match urls.last_mut() {
-            Some(url) if !starts_url => url.extend([",", part]),
-            _ => urls.push(part.trim_start().to_owned()),
-        }
-    }
-    for url in urls.iter_mut().filter(|url| !url.contains("heartbeat=")) {
-        url.push_str(if url.contains('?') { "&heartbeat=8" } else { "?heartbeat=8" });
-    }
-    urls
 }
 
 /// Makes the one or two attempts that `sslmode` prescribes.
@@ -187,7 +126,7 @@ async fn connect_host(settings: &Settings, host: &Host) -> Result<Database, BoxE
     }
 }
 
-fn client_config(settings: &Settings, host: &Host) -> Config {
+pub(super) fn client_config(settings: &Settings, host: &Host) -> Config {
     let mut config = Config::new();
     match host {
         Host::Tcp(name, Some(address), port) => config.host(name).hostaddr(*address).port(*port),

@@ -48,7 +48,7 @@ fn observe(case: &Value, mode: &Value) -> Value {
     let consumer =
         metrics::with_local_recorder(&recorder, || Consumer::new(settings, Inbox::new("c"), urls, Unused))
             .on_outcome(move |_, outcome, _| report.send(outcome.as_str()).expect("the test is running"));
-    let Consumer(shared) = if mode == "parking" { consumer } else { consumer.retry_for(Duration::MAX) };
+    let Consumer(shared, _) = if mode == "parking" { consumer } else { consumer.retry_for(Duration::MAX) };
     let event = Event::new("", "", false, lapin::BasicProperties::default(), Vec::new());
     let mut job = Job::new(Arc::new(event), (mode == "retry").then(Taken::default), Instant::now());
     for _ in 0..case["times"].as_u64().unwrap_or(1) {

@@ -2,11 +2,15 @@
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
-use lapin::types::AMQPValue;
+use lapin::types::{AMQPValue, ShortString};
 use postrider_amqp::NOT_UTF8;
 
+use crate::outbox::NewEvent;
+
 /// A delivered message, with Postrider's standard fields extracted.
-#[derive(Clone, Debug, PartialEq)]
+///
+/// The default is an empty message, from which a test can build its own.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Event {
     /// The event's id. A message without one cannot be deduplicated and is parked or stopped.
     pub message_id: String,
@@ -119,6 +123,25 @@ impl Event {
     }
 }
 
+impl NewEvent {
+    /// Names `message` as the event's cause, and passes on its correlation id and trace context. Values that are set
+    /// explicitly win, before or after this call.
+    pub fn caused_by(mut self, message: &Event) -> Self {
+        let correlation_id = message.properties.correlation_id().as_ref().map(ShortString::as_str);
+        for (own, inherited) in [
+            (&mut self.causation_id, Some(message.message_id.as_str())),
+            (&mut self.correlation_id, correlation_id),
+            (&mut self.traceparent, message.traceparent()),
+        ] {
+            if own.is_none() {
+                // PostgreSQL cannot store NUL, and the handler would fail on every attempt.
+                *own = inherited.filter(|text| !text.is_empty() && !text.contains('\0')).map(str::to_owned);
+            }
+        }
+        self
+    }
+}
+
 /// Reads an integer of any width. Some clients choose the AMQP type by the value's size.
 fn integer(value: &AMQPValue) -> Option<i64> {
     match value {
@@ -135,7 +158,7 @@ fn integer(value: &AMQPValue) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use lapin::types::{FieldTable, ShortString};
+    use lapin::types::FieldTable;
 
     use super::*;
 

@@ -1,19 +1,16 @@
 //! Asks the handler what to do when the predecessors of early messages have not arrived in time.
 
-use std::panic::AssertUnwindSafe;
-
-use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
+use tokio_postgres::types::Type;
 
-use super::REQUEST_TIMEOUT;
-use super::connect::{BoxError, Connect, describe};
-use super::handle::{Gap, GapAnswer, Handle};
+use super::errors::{BoxError, Panic, describe};
+use super::handle::{Gap, GapAnswer};
 use super::result::StepResult;
 use super::runner::Runner;
 use super::scheduler::Delivery;
-use crate::error::Error;
+use crate::inbox::Parameters;
 
-impl<C: Connect, H: Handle> Runner<C, H> {
+impl Runner {
     /// Asks the handler about a gap, then marks the waiting messages for parking or skips the gap.
     pub(super) async fn close_gap(self, mut deliveries: Vec<Delivery>) -> Vec<Delivery> {
         let now = Instant::now();
@@ -33,9 +30,9 @@ impl<C: Connect, H: Handle> Runner<C, H> {
         let aggregate =
             deliveries.first().and_then(|delivery| delivery.job.event.aggregate()).unwrap_or_default();
         let gap = Gap { aggregate, waiting };
-        let asked = AssertUnwindSafe(self.shared.handler.gap(&gap)).catch_unwind();
+        let asked = Panic::catch("the gap handler", async { self.shared.connections.driver.gap(&gap).await });
         let answer = timeout(self.shared.settings.handle_limit, asked).await?;
-        match answer.map_err(|_| "the gap handler panicked")? {
+        match answer? {
             GapAnswer::Park => {
                 let error = format!("messages of {} before it are missing", gap.aggregate);
                 for delivery in &mut *deliveries {
@@ -44,13 +41,15 @@ impl<C: Connect, H: Handle> Runner<C, H> {
             }
             GapAnswer::Resynchronise => {
                 let first = gap.waiting.first().copied().unwrap_or(1);
-                let mut database = self.shared.database().await?;
-                let skip = async {
-                    let transaction = database.begin().await?;
-                    self.shared.inbox.resynchronise(transaction.client(), "", &gap.aggregate, first).await?;
-                    Ok::<_, Error>(transaction.commit().await?)
-                };
-                timeout(REQUEST_TIMEOUT, skip).await??;
+                let parameters: &Parameters<'_> = &[
+                    (&self.shared.inbox.consumer(), Type::TEXT),
+                    (&gap.aggregate, Type::TEXT),
+                    (&first, Type::INT8),
+                ];
+                self.shared
+                    .connections
+                    .call("select postrider.inbox_resynchronise($1, $2, $3)", parameters)
+                    .await?;
             }
         }
         let now = Instant::now();

@@ -5,8 +5,9 @@ use tokio_postgres::Transaction;
 use tracing::Span;
 use tracing::field::Empty;
 
-use super::connect::BoxError;
+use super::errors::BoxError;
 use super::event::Event;
+use crate::outbox::OutboxError;
 
 /// The application's message handler.
 pub trait Handle: Send + Sync + 'static {
@@ -34,25 +35,7 @@ pub trait Handle: Send + Sync + 'static {
     /// To continue the sender's trace with `tracing-opentelemetry`, create a span, extract a context from
     /// [`Event::traceparent`] with `TraceContextPropagator`, and pass that to the span's `set_parent`.
     fn span(&self, event: &Event) -> Span {
-        tracing::info_span!(
-            "process",
-            message_id = event.message_id,
-            traceparent = event.traceparent(),
-            otel.name = Empty,
-            otel.kind = "consumer",
-            otel.status_code = Empty,
-            messaging.system = "rabbitmq",
-            "messaging.operation.type" = "process",
-            messaging.operation.name = "process",
-            messaging.destination.name = Empty,
-            messaging.consumer.group.name = Empty,
-            messaging.message.id = event.message_id,
-            messaging.message.conversation_id =
-                event.properties.correlation_id().as_ref().map(ShortString::as_str),
-            messaging.message.body.size = i64::try_from(event.body.len()).ok(),
-            messaging.rabbitmq.destination.routing_key = event.routing_key,
-            "error.type" = Empty,
-        )
+        default_span(event)
     }
 
     /// Decides what to do when earlier messages of an aggregate have not arrived in time. The default is
@@ -62,6 +45,51 @@ pub trait Handle: Send + Sync + 'static {
         let _ = gap;
         std::future::ready(GapAnswer::Park)
     }
+}
+
+/// Like [`Handle`], for a consumer that [`Consumer::with_pool`](super::Consumer::with_pool) has created.
+#[cfg(feature = "sqlx")]
+pub trait HandleSqlx: Send + Sync + 'static {
+    /// Handles one message in a transaction from the application's pool, under the rules of [`Handle::handle`].
+    /// Statements that use the pool itself are not part of the transaction.
+    fn handle(
+        &self,
+        event: &Event,
+        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
+    ) -> impl Future<Output = Result<(), HandleError>> + Send;
+
+    /// See [`Handle::span`].
+    fn span(&self, event: &Event) -> Span {
+        default_span(event)
+    }
+
+    /// See [`Handle::gap`].
+    fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
+        let _ = gap;
+        std::future::ready(GapAnswer::Park)
+    }
+}
+
+fn default_span(event: &Event) -> Span {
+    tracing::info_span!(
+        "process",
+        message_id = event.message_id,
+        traceparent = event.traceparent(),
+        otel.name = Empty,
+        otel.kind = "consumer",
+        otel.status_code = Empty,
+        messaging.system = "rabbitmq",
+        "messaging.operation.type" = "process",
+        messaging.operation.name = "process",
+        messaging.destination.name = Empty,
+        messaging.consumer.group.name = Empty,
+        messaging.message.id = event.message_id,
+        messaging.message.conversation_id =
+            event.properties.correlation_id().as_ref().map(ShortString::as_str),
+        messaging.message.body.size = i64::try_from(event.body.len()).ok(),
+        messaging.rabbitmq.destination.routing_key = event.routing_key,
+        "error.type" = Empty,
+    )
 }
 
 /// A gap in an aggregate's sequence numbers.
@@ -109,6 +137,19 @@ impl HandleError {
 
 impl From<tokio_postgres::Error> for HandleError {
     fn from(error: tokio_postgres::Error) -> Self {
+        Self::transient(error)
+    }
+}
+
+#[cfg(feature = "sqlx")]
+impl From<sqlx::Error> for HandleError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::transient(error)
+    }
+}
+
+impl From<OutboxError> for HandleError {
+    fn from(error: OutboxError) -> Self {
         Self::transient(error)
     }
 }

@@ -12,7 +12,7 @@ use lapin::{BasicProperties, Channel, Confirmation, Connection};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::connect::BoxError;
+use super::errors::BoxError;
 use super::event::Event;
 use super::outcome::Outcome;
 use super::{REQUEST_TIMEOUT, Settings};

@@ -7,7 +7,7 @@ use lapin::protocol::AMQPSoftError;
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, ErrorKind};
 
-use super::connect::BoxError;
+use super::errors::BoxError;
 
 /// A smaller prefetch would make a busy partition wait for the broker after each message.
 const SMALLEST_PREFETCH: u16 = 4;

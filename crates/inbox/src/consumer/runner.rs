@@ -7,9 +7,8 @@ use lapin::Connection;
 use tokio::time::Instant;
 
 use super::Shared;
-use super::connect::{Connect, Database, describe};
+use super::errors::describe;
 use super::event::Event;
-use super::handle::Handle;
 use super::job::Job;
 use super::parking::{ParkingPublisher, Rejection};
 use super::result::StepResult;
@@ -17,37 +16,35 @@ use super::step::Action;
 use super::store::unsaved;
 
 /// The context of one worker task.
-pub(super) struct Runner<C, H> {
-    pub(super) shared: Arc<Shared<C, H>>,
+pub(super) struct Runner {
+    pub(super) shared: Arc<Shared>,
     pub(super) connection: Arc<Connection>,
     pub(super) parking: Arc<ParkingPublisher>,
     /// Set when the session is ending, so that a batch starts no further handler.
     pub(super) draining: Arc<AtomicBool>,
 }
 
-impl<C: Connect, H: Handle> Runner<C, H> {
+impl Runner {
     /// Performs the job's steps until it is done or has to pause.
-    ///
-    /// The connection in `idle` is used if there is one. A connection that can be reused is left there.
-    pub(super) async fn advance(&self, job: &mut Job, idle: &mut Option<Database>) {
+    pub(super) async fn advance(&self, job: &mut Job) {
         let shared = &self.shared;
         if job.needs_attempt() {
-            let result = shared.attempt(job, idle, &mut None).await;
+            let result = shared.attempt(job, &mut None).await;
             shared.decide(job, &result);
         }
         if let Action::Store(_) = job.step.action {
-            let result = shared.save(job, idle).await;
+            let result = shared.save(job).await;
             shared.decide(job, &result);
         }
         if let Action::Park(rejection) = &job.step.action {
-            let result = self.park(&job.event, rejection, idle).await;
+            let result = self.park(&job.event, rejection).await;
             shared.decide(job, &result);
         }
     }
 
-    async fn park(&self, event: &Event, rejection: &Rejection, idle: &mut Option<Database>) -> StepResult {
+    async fn park(&self, event: &Event, rejection: &Rejection) -> StepResult {
         let shared = &self.shared;
-        if let Err(error) = shared.ensure_baseline(event, rejection, idle).await {
+        if let Err(error) = shared.ensure_baseline(event, rejection).await {
             return unsaved(&error);
         }
         let consumer = shared.inbox.consumer();
@@ -58,7 +55,7 @@ impl<C: Connect, H: Handle> Runner<C, H> {
     }
 }
 
-impl<C, H> Shared<C, H> {
+impl Shared {
     /// Asks the policy for the job's next step, and reports the result.
     pub(super) fn decide(&self, job: &mut Job, result: &StepResult) {
         let step = self.policy.next(&self.settings, &job.step, &mut job.history, result);

@@ -23,9 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::batch::BatchEnd;
-use super::connect::{BoxError, Connect, Database, describe};
+use super::errors::{BoxError, describe};
 use super::event::Event;
-use super::handle::Handle;
 use super::job::Job;
 use super::outcome::Outcome;
 use super::parking::ParkingPublisher;
@@ -56,19 +55,18 @@ struct Draining {
 
 /// The result of a worker task.
 enum TaskResult {
-    Processed { key: Key, delivery: Box<Delivery>, database: Option<Database> },
-    Batch { batch: Vec<Delivery>, end: BatchEnd, database: Option<Database> },
+    Processed { key: Key, delivery: Box<Delivery> },
+    Batch { batch: Vec<Delivery>, end: BatchEnd },
     GapResolved { key: Key, deliveries: Vec<Delivery> },
 }
 
-pub(super) struct Session<C, H> {
-    shared: Arc<Shared<C, H>>,
+pub(super) struct Session {
+    shared: Arc<Shared>,
     connection: Arc<Connection>,
     events: BoxStream<'static, lapin::Event>,
     subscription: Subscription,
     parking: Arc<ParkingPublisher>,
     scheduler: Scheduler,
-    idle: Vec<Database>,
     tasks: JoinSet<TaskResult>,
     /// When the batch that is waiting for more messages must start.
     batch_due: Option<Instant>,
@@ -84,21 +82,17 @@ pub(super) struct Session<C, H> {
     already_done: Option<Arc<Event>>,
 }
 
-impl<C: Connect, H: Handle> Session<C, H> {
+impl Session {
     /// Connects to both servers. If an outage blocked a message in the previous session, that message is processed
     /// from memory first, and stays in `blocked` for as long as the outage lasts.
-    pub(super) async fn open(
-        shared: Arc<Shared<C, H>>,
-        blocked: &mut Option<Delivery>,
-    ) -> Result<Self, Problem> {
-        let mut database = open_step(NotReady::Database, shared.checked_database()).await?;
+    pub(super) async fn open(shared: Arc<Shared>, blocked: &mut Option<Delivery>) -> Result<Self, Problem> {
+        open_step(NotReady::Database, shared.check_database()).await?;
         if shared.partitions.is_some() {
-            open_step(NotReady::Database, shared.adopt_partitions(&mut database)).await?;
+            open_step(NotReady::Database, shared.adopt_partitions()).await?;
         }
-        let answered = timeout(REQUEST_TIMEOUT, shared.warn_of_stranded(&mut database)).await.is_ok();
-        let mut database = answered.then_some(database);
+        shared.warn_of_stranded().await;
         let (connection, version) =
-            with_server_version(open_step(NotReady::Broker, shared.connect.broker())).await;
+            with_server_version(open_step(NotReady::Broker, shared.connections.driver.broker())).await;
         let connection = Arc::new(connection?);
         if let Some(partitions) = &shared.partitions {
             partitions.warn_if_unbalanced(&shared.settings.queue, version.as_deref());
@@ -114,7 +108,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
             };
             let job = &mut delivery.job;
             loop {
-                runner.advance(job, &mut database).await;
+                runner.advance(job).await;
                 match &job.step.problem {
                     None if job.suspects_outage() => {}
                     None => break,
@@ -139,7 +133,6 @@ impl<C: Connect, H: Handle> Session<C, H> {
             subscription,
             parking,
             scheduler: Scheduler::default(),
-            idle: database.into_iter().collect(),
             tasks: JoinSet::new(),
             batch_due: None,
             outage: Outage::default(),
@@ -324,10 +317,9 @@ impl<C: Connect, H: Handle> Session<C, H> {
             }
             match self.next_batch(now) {
                 Batch::Ready(mut batch) => {
-                    let mut database = self.idle.pop();
                     self.tasks.spawn(async move {
-                        let end = runner.work_on_batch(&mut batch, &mut database).await;
-                        TaskResult::Batch { batch, end, database }
+                        let end = runner.work_on_batch(&mut batch).await;
+                        TaskResult::Batch { batch, end }
                     });
                 }
                 Batch::Filling(until) => {
@@ -343,11 +335,10 @@ impl<C: Connect, H: Handle> Session<C, H> {
         }
     }
 
-    fn start_single(&mut self, runner: Runner<C, H>, key: Key, mut delivery: Delivery) {
-        let mut database = self.idle.pop();
+    fn start_single(&mut self, runner: Runner, key: Key, mut delivery: Delivery) {
         self.tasks.spawn(async move {
-            runner.advance(&mut delivery.job, &mut database).await;
-            TaskResult::Processed { key, delivery: Box::new(delivery), database }
+            runner.advance(&mut delivery.job).await;
+            TaskResult::Processed { key, delivery: Box::new(delivery) }
         });
     }
 
@@ -366,8 +357,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
         let now = Instant::now();
         match done {
             TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
-            TaskResult::Batch { batch, end, database } => {
-                self.idle.extend(database);
+            TaskResult::Batch { batch, end } => {
                 self.note_database(matches!(end, BatchEnd::Committed(_)), now);
                 let committed = if let BatchEnd::Committed(count) = end { count } else { 0 };
                 for delivery in &batch[..committed] {
@@ -375,8 +365,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
                 }
                 self.scheduler.finish_batch(batch, committed, now);
             }
-            TaskResult::Processed { key, delivery, database } => {
-                self.idle.extend(database);
+            TaskResult::Processed { key, delivery } => {
                 let problem = delivery.job.step.problem.as_ref().map(|problem| problem.reason);
                 // Neither parking nor one lost connection says whether the database works.
                 if problem != Some(NotReady::Parking) && !delivery.job.suspects_outage() {
@@ -417,7 +406,7 @@ impl<C: Connect, H: Handle> Session<C, H> {
     }
 }
 
-impl<C, H> Drop for Session<C, H> {
+impl Drop for Session {
     fn drop(&mut self) {
         // Dropping the session aborts its workers.
         self.shared.metrics.set_in_progress(0);

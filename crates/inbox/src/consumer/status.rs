@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::connect::describe;
 use super::counters::ConsumerMetrics;
+use super::errors::describe;
 
 /// A view of a consumer's [`Status`], from [`Consumer::health`](super::Consumer::health). It can be cloned and sent
 /// to other threads.
@@ -50,6 +50,7 @@ struct State {
     stopped: bool,
     deliveries: Option<Problem>,
     retries: Option<Problem>,
+    connections: Option<Problem>,
 }
 
 impl Problem {
@@ -69,7 +70,7 @@ impl Problem {
 impl Health {
     pub(super) fn new(metrics: Arc<ConsumerMetrics>) -> Self {
         let starting = Problem::new(NotReady::Starting, "the consumer has not subscribed yet");
-        let state = State { stopped: false, deliveries: Some(starting), retries: None };
+        let state = State { stopped: false, deliveries: Some(starting), retries: None, connections: None };
         Self { state: Arc::new(Mutex::new(state)), metrics }
     }
 
@@ -86,6 +87,11 @@ impl Health {
     /// Sets what keeps the consumer from retrying deferred messages, and returns whether that has changed.
     pub(super) fn set_retries(&self, problem: Option<&Problem>) -> bool {
         self.update(|state| std::mem::replace(&mut state.retries, problem.cloned())).as_ref() != problem
+    }
+
+    /// Sets why the consumer's database connections cannot be trusted.
+    pub(super) fn set_connections(&self, problem: Option<Problem>) {
+        self.update(|state| state.connections = problem);
     }
 
     pub(super) fn set_stopped(&self) {
@@ -105,7 +111,7 @@ impl State {
         Status(if self.stopped {
             Some(Problem::new(NotReady::Stopped, "the consumer has been asked to stop"))
         } else {
-            self.deliveries.as_ref().or(self.retries.as_ref()).cloned()
+            self.deliveries.as_ref().or(self.retries.as_ref()).or(self.connections.as_ref()).cloned()
         })
     }
 }

@@ -1,37 +1,30 @@
 //! What the consumer writes about a message outside the handler's transaction.
 
-use tokio::time::timeout;
+use tokio_postgres::types::Type;
 
+use super::Shared;
 use super::claim::Claim;
-use super::connect::{BoxError, Connect, Database, describe};
+use super::errors::{BoxError, describe, is_bad_argument, is_invalid, is_locked, sqlstate};
 use super::event::Event;
 use super::job::Job;
+use super::loan::Loan;
 use super::parking::{Reason, Rejection};
 use super::policy::Policy;
 use super::result::StepResult;
-use super::transaction::{is_conflict, sqlstate};
-use super::{REQUEST_TIMEOUT, Shared};
-use crate::error::Error;
-use crate::inbox::{Message, storable_texts};
+use crate::inbox::{Failed, Parameters, SET_BASELINE, can_skip_baseline, storable_texts};
 
-const LOCK_NOT_AVAILABLE: &str = "55P03";
-
-impl<C: Connect, H> Shared<C, H> {
-    /// Performs the action `Store`. A connection that can be reused is left in `idle`.
-    pub(super) async fn save(&self, job: &Job, idle: &mut Option<Database>) -> StepResult {
-        self.try_save(job, idle).await.unwrap_or_else(|error| unsaved(&error))
+impl Shared {
+    /// Performs the action `Store`.
+    pub(super) async fn save(&self, job: &Job) -> StepResult {
+        self.try_save(job).await.unwrap_or_else(|error| unsaved(&error))
     }
 
-    async fn try_save(&self, job: &Job, idle: &mut Option<Database>) -> Result<StepResult, BoxError> {
-        let mut database = self.take_database(idle).await?;
-        let write = async {
-            match self.policy {
-                Policy::Parking => self.count_failure(&mut database, job).await,
-                Policy::Deferring { retry_for } => self.save_deferred(&mut database, job, retry_for).await,
-            }
+    async fn try_save(&self, job: &Job) -> Result<StepResult, BoxError> {
+        let mut loan = self.connections.borrow().await?;
+        let result = match self.policy {
+            Policy::Parking => self.count_failure(&mut loan, job).await?,
+            Policy::Deferring { retry_for } => self.save_deferred(&mut loan, job, retry_for).await?,
         };
-        let result = timeout(REQUEST_TIMEOUT, write).await??;
-        *idle = Some(database);
         if job.taken.is_none() {
             // The call has removed the note of a started attempt.
             self.liveness.noted().remove(&job.event.message_id);
@@ -40,54 +33,62 @@ impl<C: Connect, H> Shared<C, H> {
     }
 
     /// Counts a failed attempt. Each version of the text needs its own transaction, because a rejected one aborts it.
-    async fn count_failure(&self, database: &mut Database, job: &Job) -> Result<StepResult, Error> {
-        self.set_baseline(database, &self.claim_for(&job.event)).await?;
+    async fn count_failure(&self, loan: &mut Loan<'_>, job: &Job) -> Result<StepResult, BoxError> {
+        self.set_baseline(loan, &self.claim_for(&job.event)).await?;
         let [error, ascii] = storable_texts(job.step.action.failure().map_or("", |failure| &failure.error));
         let mut text = &error;
         loop {
-            let transaction = database.begin().await?;
-            match self.inbox.record(transaction.client(), Message::new(&job.event.message_id), text).await {
-                Ok(counted) => {
-                    transaction.commit().await?;
-                    return Ok(counted.map_or(StepResult::Handled, StepResult::Counted));
+            let parameters: &Parameters<'_> = &[
+                (&self.inbox.consumer(), Type::TEXT),
+                (&job.event.message_id, Type::TEXT),
+                (text, Type::TEXT),
+            ];
+            match loan.call("select * from postrider.inbox_record_failure($1, $2, $3)", parameters).await {
+                Ok(row) => {
+                    let Some(attempts) = row.try_get("attempts")? else { return Ok(StepResult::Handled) };
+                    return Ok(StepResult::Counted(Failed {
+                        attempts,
+                        first_at: row.try_get("first_failed_at")?,
+                    }));
                 }
-                Err(Error::Argument(_)) if *text != ascii => text = &ascii,
+                Err(refusal) if is_bad_argument(&*refusal) && *text != ascii => text = &ascii,
                 // Attempts cannot be counted under this id, so retries would never end.
-                Err(Error::Argument(_) | Error::TwoPhase(_)) => return Ok(StepResult::Invalid(error)),
+                Err(refusal) if is_invalid(&*refusal) => return Ok(StepResult::Invalid(error)),
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Returns the message with its sequence number, if that can become the baseline of its aggregate.
-    fn baseline_message<'a>(&self, claim: &'a Claim<'_>) -> Option<Message<'a>> {
-        let message = Message::new(claim.id).sequence(claim.aggregate.as_deref()?, claim.seq?);
-        self.inbox.baseline(message).map(|_| message)
+    /// Whether the message's sequence number can become the baseline of its aggregate.
+    fn can_be_baseline(&self, claim: &Claim<'_>) -> bool {
+        claim.aggregate.is_some() && claim.seq.is_some() && !self.inbox.start_at_one
     }
 
     /// Keeps a later message from becoming the baseline of a new aggregate, which would make this one stale.
-    pub(super) async fn set_baseline(&self, database: &mut Database, claim: &Claim<'_>) -> Result<(), Error> {
-        let Some(message) = self.baseline_message(claim) else { return Ok(()) };
-        let transaction = database.begin().await?;
-        self.inbox.set_baseline(transaction.client(), message).await?;
-        // After an error that was tolerated, this rolls back.
-        Ok(transaction.commit().await?)
+    pub(super) async fn set_baseline(&self, loan: &mut Loan<'_>, claim: &Claim<'_>) -> Result<(), BoxError> {
+        if !self.can_be_baseline(claim) {
+            return Ok(());
+        }
+        let parameters: &Parameters<'_> = &[
+            (&self.inbox.consumer(), Type::TEXT),
+            (&claim.id, Type::TEXT),
+            (&claim.aggregate, Type::TEXT),
+            (&claim.seq, Type::INT8),
+            (&claim.source, Type::TEXT),
+        ];
+        match loan.call(SET_BASELINE, parameters).await {
+            Err(error) if !can_skip_baseline(sqlstate(&*error)) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Sets the baseline before a message is parked, because its failure may not have done so.
-    pub(super) async fn ensure_baseline(
-        &self,
-        event: &Event,
-        rejection: &Rejection,
-        idle: &mut Option<Database>,
-    ) -> Result<(), BoxError> {
+    pub(super) async fn ensure_baseline(&self, event: &Event, rejection: &Rejection) -> Result<(), BoxError> {
         let claim = self.claim_for(event);
         // An early message has an aggregate with a baseline, and the id of a mismatch is completed.
         let is_needed = !matches!(rejection.reason, Reason::Early | Reason::Mismatch);
-        if is_needed && self.baseline_message(&claim).is_some() {
-            let mut database = self.take_database(idle).await?;
-            timeout(REQUEST_TIMEOUT, self.set_baseline(&mut database, &claim)).await??;
-            *idle = Some(database);
+        if is_needed && self.can_be_baseline(&claim) {
+            self.set_baseline(&mut self.connections.borrow().await?, &claim).await?;
         }
         Ok(())
     }
@@ -96,9 +97,5 @@ impl<C: Connect, H> Shared<C, H> {
 /// Classifies an error of a write.
 pub(super) fn unsaved(error: &BoxError) -> StepResult {
     let error = &**error;
-    if sqlstate(error) == LOCK_NOT_AVAILABLE || is_conflict(error) {
-        StepResult::Locked(describe(error))
-    } else {
-        StepResult::Outage(describe(error))
-    }
+    if is_locked(error) { StepResult::Locked(describe(error)) } else { StepResult::Outage(describe(error)) }
 }

@@ -11,7 +11,7 @@ use lapin::{Channel, Connection};
 use tokio::time::timeout;
 
 use super::acks::{Ack, Acks};
-use super::connect::BoxError;
+use super::errors::BoxError;
 use super::partitions::{Partitions, Probe, SET_PARTITIONS, is_reply};
 use super::{REQUEST_TIMEOUT, Settings};
 

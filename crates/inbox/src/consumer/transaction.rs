@@ -1,32 +1,24 @@
-//! Starts the consumer's transactions, overriding the timeouts of the role, the database and the URL. Handlers
-//! keep the default isolation level.
-//!
-//! Nothing is set for the session. Behind a transaction pooler, a session setting would be missing from the next
-//! transaction and would leak to other clients.
+//! The consumer's transactions. Each of the library's requests in them has a deadline.
 
-use futures_util::future::join;
-use tokio_postgres::error::{DbError, SqlState};
-use tokio_postgres::{Client, IsolationLevel, Row, SimpleQueryMessage, Transaction};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use super::claim::{Claim, Claimed};
-use super::connect::Database;
-use crate::error::Error;
-use crate::inbox::{Inbox, Parameters};
+use tokio::time::{Instant, timeout_at};
 
-/// Builds the statements that disable the timeouts in effect. A claim must be able to wait for a concurrent copy,
-/// and `handle_limit` already bounds the handler.
-const DISABLE_TIMEOUTS: &str = "
-    select coalesce(string_agg(format('set local %s = 0;', name), ''), '')
-    from unnest(array['statement_timeout', 'lock_timeout', 'idle_in_transaction_session_timeout',
-                      'transaction_timeout']) as name
-    where current_setting(name, true) <> '0'";
-
-/// An abandoned statement holds its claim until it ends, so the server should notice a disconnect.
-const DETECT_DISCONNECT: &str = "set local client_connection_check_interval = '1s'";
+use super::connections::Connections;
+use super::driver::{Answer, RawTransaction, Row};
+use super::errors::{
+    BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, sqlstate,
+};
+use super::event::Event;
+use super::handle::HandleError;
+use super::watch::Watch;
+use crate::inbox::Parameters;
 
 /// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 /// consumer's transaction, so they also reveal that a handler has replaced it.
-const GUARD: &str = "declare postrider_guard cursor with hold
+pub(super) const GUARD: &str = "declare postrider_guard cursor with hold
     for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard";
 
 /// What has become of the consumer's transaction when a handler fails.
@@ -38,128 +30,159 @@ pub(super) enum State {
     Lost,
 }
 
-impl Database {
-    /// Determines which settings this connection's transactions must override. They also take the lock by which
-    /// `postrider.inbox_heartbeat` recognises the process.
-    pub(super) async fn detect_overrides(&mut self, process: i32) -> Result<(), Error> {
-        let timeouts: String = self.client.query_typed_one(DISABLE_TIMEOUTS, &[]).await?.try_get(0)?;
-        self.overrides = format!(
-            "{timeouts} set local postrider.any_isolation = on;
-            select pg_advisory_xact_lock_shared(1886352244, {process});"
-        );
-        let transaction = self.client.transaction().await?;
-        // Not every platform supports this setting.
-        match transaction.batch_execute(DETECT_DISCONNECT).await {
-            Ok(()) => self.overrides.push_str(DETECT_DISCONNECT),
-            Err(error) => tracing::debug!("failed to set client_connection_check_interval: {error}"),
+/// What the transactions of a loan have done to its connection.
+pub(super) struct Usage<'a> {
+    pub(super) connections: &'a Connections,
+    pub(super) watch: Arc<Watch>,
+    /// A transaction has begun, and the server has not confirmed its end.
+    is_open: AtomicBool,
+    /// A statement has failed for a reason that can lie in the session, so a new one may do better.
+    is_suspect: AtomicBool,
+}
+
+impl<'a> Usage<'a> {
+    pub(super) fn new(connections: &'a Connections) -> Self {
+        let watch = Arc::new(Watch::new(connections.next_loan()));
+        Self { connections, watch, is_open: AtomicBool::new(false), is_suspect: AtomicBool::new(false) }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_reusable(&self) -> bool {
+        !self.is_open() && !self.is_suspect.load(Ordering::Relaxed)
+    }
+
+    /// Waits for an answer. The time starts again whenever a heartbeat sees the server working on the request.
+    pub(super) async fn within<T>(&self, limit: Duration, mut answer: Answer<'_, T>) -> Result<T, BoxError> {
+        let mut since = Some(Instant::now());
+        while let Some(start) = since {
+            if let Ok(result) = timeout_at(start + limit, &mut answer).await {
+                return result;
+            }
+            since = self.watch.progress().active_at.filter(|active| *active > start);
         }
-        Ok(transaction.rollback().await?)
+        self.connections.on_dead(&Unanswered(limit));
+        Err(Unanswered(limit).into())
     }
 
-    /// Begins a transaction for the consumer's own records.
-    pub(super) async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
-        let transaction = start(&mut self.client, true).await?;
-        transaction.batch_execute(&self.overrides).await?;
-        Ok(transaction)
+    async fn wait<T>(&self, answer: Answer<'_, T>) -> Result<T, BoxError> {
+        self.within(self.connections.timeout, answer).await
+    }
+}
+
+/// If a transaction is dropped without being ended, its connection is closed at the end of the loan.
+pub(super) struct Transaction<'a> {
+    raw: Box<dyn RawTransaction + 'a>,
+    usage: &'a Usage<'a>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(super) fn new(raw: Box<dyn RawTransaction + 'a>, usage: &'a Usage<'a>) -> Self {
+        Self { raw, usage }
     }
 
-    /// Runs a statement that returns one row, in a READ COMMITTED transaction of its own.
-    pub(super) async fn call(
+    pub(super) async fn query(
         &mut self,
-        call: &str,
+        statement: &str,
         parameters: &Parameters<'_>,
-    ) -> Result<Row, tokio_postgres::Error> {
-        let transaction = start(&mut self.client, true).await?;
-        let (overridden, row) =
-            join(transaction.batch_execute(&self.overrides), transaction.query_typed_one(call, parameters))
-                .await;
-        let row = overridden.and(row)?;
-        transaction.commit().await?;
-        Ok(row)
+    ) -> Result<Option<Row>, BoxError> {
+        self.usage.wait(self.raw.query(statement, parameters)).await
     }
 
-    /// Begins a transaction and claims a message in it. The overrides share a round trip with the claim.
-    ///
-    /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
-    pub(super) async fn begin_claim(
+    pub(super) async fn query_one(
         &mut self,
-        inbox: &Inbox,
-        claim: &Claim<'_>,
-        take_turn: bool,
-    ) -> Result<(Transaction<'_>, Claimed), Error> {
-        let transaction = start(&mut self.client, self.read_committed).await?;
-        let turn = if take_turn {
-            let name: String = inbox.consumer().bytes().flat_map(hex_digits).collect();
-            format!("select pg_advisory_xact_lock(1886352245, hashtext('{name}'));")
-        } else {
-            String::new()
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Row, BoxError> {
+        Ok(self.query(statement, parameters).await?.ok_or("the inbox has returned no row")?)
+    }
+
+    /// Runs statements without parameters, and returns the first value.
+    pub(super) async fn execute(&mut self, statements: &str) -> Result<Option<String>, BoxError> {
+        self.usage.wait(self.raw.execute(statements)).await
+    }
+
+    /// Tells the heartbeats which of the server's processes has made the claim.
+    pub(super) fn set_backend(&self, backend: i32) {
+        let mut progress = self.usage.watch.progress();
+        (progress.backend, progress.pings) = (Some(backend), self.raw.pings());
+    }
+
+    pub(super) async fn handle(&mut self, event: &Event) -> Result<(), HandleError> {
+        self.raw.handle(event).await
+    }
+
+    pub(super) async fn commit(self) -> Result<(), BoxError> {
+        self.end("commit").await
+    }
+
+    pub(super) async fn roll_back(self) -> Result<(), BoxError> {
+        self.end("rollback").await
+    }
+
+    /// Rolls back after one of the library's statements has failed, and returns that error.
+    pub(super) async fn fail(self, error: BoxError) -> BoxError {
+        if !(is_invalid(&*error) || is_locked(&*error) || sqlstate(&*error) == UNDEFINED_FUNCTION) {
+            self.usage.is_suspect.store(true, Ordering::Relaxed);
+        }
+        if !is_disconnect(&*error) {
+            self.abort().await;
+        }
+        error
+    }
+
+    /// Rolls back. If that fails, the connection is closed, which also ends the transaction.
+    pub(super) async fn abort(self) {
+        let _ = self.roll_back().await;
+    }
+
+    /// Commits a handler's transaction in one round trip.
+    pub(super) async fn commit_guarded(mut self) -> Result<(), (BoxError, State)> {
+        let Err(error) = self.usage.wait(self.raw.end("close postrider_guard; commit")).await else {
+            self.dismiss();
+            return Ok(());
         };
-        let setup = format!("{};{turn}{GUARD}", self.overrides);
-        let (overridden, verdict) =
-            join(transaction.batch_execute(&setup), claim.make(inbox, &transaction)).await;
-        overridden?;
-        Ok((transaction, verdict?))
+        let state = if matches!(sqlstate(&*error), "34000" | "25P02") {
+            // The cursor is missing, or the transaction has failed, so the commit was not reached.
+            self.roll_back_guarded().await
+        } else if is_disconnect(&*error) {
+            State::Lost
+        } else {
+            self.abort().await;
+            State::Open
+        };
+        Err((error, state))
     }
-}
 
-fn hex_digits(byte: u8) -> impl Iterator<Item = char> {
-    [byte >> 4, byte & 15].into_iter().filter_map(|digit| char::from_digit(digit.into(), 16))
-}
-
-/// Makes the next claim that `declare_claims` prepared. Like the guard, its cursor exists only in the
-/// consumer's transaction, so the claim fails if a handler has ended that.
-pub(super) async fn claim_next(transaction: &Transaction<'_>) -> Result<Claimed, Error> {
-    let messages = transaction.simple_query("fetch postrider_claims").await?;
-    let verdict = messages.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => row.get(0),
-        _ => None,
-    });
-    Claimed::parse(verdict.unwrap_or_default())
-}
-
-/// The SQLSTATE of a database error, which the handler may have wrapped. Empty if there is none.
-pub(super) fn sqlstate<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a str {
-    std::iter::successors(Some(error), |error| error.source())
-        .find_map(|error| error.downcast_ref::<DbError>())
-        .map_or("", |error| error.code().code())
-}
-
-/// Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock.
-pub(super) fn is_conflict(error: &(dyn std::error::Error + 'static)) -> bool {
-    matches!(sqlstate(error), "40001" | "40P01")
-}
-
-/// Commits a transaction that `begin_claim` began, in one round trip.
-pub(super) async fn commit(transaction: Transaction<'_>) -> Result<(), (tokio_postgres::Error, State)> {
-    let Err(error) = transaction.batch_execute("close postrider_guard; commit").await else {
-        // The destructor would send a ROLLBACK. A top-level transaction owns no memory that could leak.
-        std::mem::forget(transaction);
-        return Ok(());
-    };
-    let state = match error.code().map(SqlState::code) {
-        // The cursor is missing, or the transaction has failed, so the commit was not reached.
-        Some("34000" | "25P02") => roll_back(transaction).await,
-        Some(code) if !code.starts_with("57P") && !code.starts_with("08") => State::Open,
-        _ => State::Lost,
-    };
-    Err((error, state))
-}
-
-/// Rolls back a transaction that `begin_claim` began, and returns the state in which the handler left it.
-pub(super) async fn roll_back(transaction: Transaction<'_>) -> State {
-    let examined = transaction.batch_execute("rollback to savepoint postrider_guard").await;
-    // A failed rollback means that the connection is gone, which also ends the transaction.
-    let _ = transaction.rollback().await;
-    match examined {
-        Ok(()) => State::Open,
-        Err(error) if matches!(error.code().map(SqlState::code), Some("25P01" | "3B001")) => State::Ended,
-        Err(_) => State::Lost,
+    /// Rolls back a handler's transaction, and returns the state in which the handler left it.
+    pub(super) async fn roll_back_guarded(mut self) -> State {
+        match self.usage.wait(self.raw.end("rollback to savepoint postrider_guard; rollback")).await {
+            Ok(()) => {
+                self.dismiss();
+                State::Open
+            }
+            Err(error) if matches!(sqlstate(&*error), "25P01" | "3B001") => {
+                self.abort().await;
+                State::Ended
+            }
+            Err(_) => State::Lost,
+        }
     }
-}
 
-async fn start(client: &mut Client, read_committed: bool) -> Result<Transaction<'_>, tokio_postgres::Error> {
-    let builder = client.build_transaction().read_only(false);
-    if read_committed { builder.isolation_level(IsolationLevel::ReadCommitted) } else { builder }
-        .start()
-        .await
+    async fn end(mut self, statement: &str) -> Result<(), BoxError> {
+        self.usage.wait(self.raw.end(statement)).await?;
+        self.dismiss();
+        Ok(())
+    }
+
+    fn dismiss(self) {
+        self.raw.dismiss();
+        self.usage.set_open(false);
+    }
 }

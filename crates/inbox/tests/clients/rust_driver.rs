@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use lapin::BasicProperties;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Health, Settings, Urls};
+use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, HandleSqlx, Health, Settings, Urls};
 use testenv::LIMIT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -19,6 +19,8 @@ use tokio_postgres::types::Type;
 
 /// The bounds of the histogram's buckets, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+const CALL_HANDLE: &str = "select handle($1, $2, $3, $4, $5)";
 
 /// The settings that the drivers of all languages take.
 pub(crate) struct DriverSettings {
@@ -66,7 +68,23 @@ impl Output {
 
 impl RustDriver {
     pub(crate) fn start(driver: DriverSettings) -> Self {
-        let urls = Urls { broker: driver.amqp_url, database: driver.database_url };
+        let urls = Urls { broker: driver.amqp_url.clone(), database: driver.database_url.clone() };
+        Self::run(driver, |settings, inbox, handler| Consumer::new(settings, inbox, urls, handler))
+    }
+
+    /// Starts a driver that uses an sqlx pool with the default settings. Its handler does not misbehave.
+    pub(crate) fn start_sqlx(driver: DriverSettings) -> Self {
+        let pool = sqlx::PgPool::connect_lazy(&driver.database_url).expect("the URL is valid");
+        let broker = driver.amqp_url.clone();
+        Self::run(driver, |settings, inbox, handler| {
+            Consumer::with_pool(settings, inbox, broker, pool, handler)
+        })
+    }
+
+    fn run<C: Send + Sync + 'static>(
+        driver: DriverSettings,
+        create: impl FnOnce(Settings, Inbox, Handler) -> Consumer<C, Handler>,
+    ) -> Self {
         let defaults = Settings::new(driver.queue);
         let settings = Settings {
             prefetch: if driver.prefetch == 0 { defaults.prefetch } else { driver.prefetch },
@@ -84,7 +102,7 @@ impl RustDriver {
         let outcomes = output.clone();
         let recorder =
             PrometheusBuilder::new().set_buckets(&BUCKETS).expect("there are buckets").build_recorder();
-        let create = || Consumer::new(settings, Inbox::new("report-worker"), urls, Handler(output.clone()));
+        let create = || create(settings, Inbox::new("report-worker"), Handler(output.clone()));
         let mut consumer = metrics::with_local_recorder(&recorder, create)
             .batches(driver.batch_size, driver.batch_wait)
             .on_outcome(move |event, outcome, _| {
@@ -94,6 +112,10 @@ impl RustDriver {
             });
         if let Some(duration) = driver.retry_for.filter(|duration| !duration.is_zero()) {
             consumer = consumer.retry_for(duration);
+        }
+        if let Some(limit) = driver.statement_timeout {
+            // This is the deadline that the other libraries derive from their statement timeout.
+            consumer = consumer.database_timeout(limit + Duration::from_secs(5));
         }
         if driver.partitions > 0 {
             consumer = consumer.partitions(driver.partitions);
@@ -192,20 +214,38 @@ impl Handle for Handler {
     }
 }
 
+impl HandleSqlx for Handler {
+    async fn handle(
+        &self,
+        event: &Event,
+        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
+    ) -> Result<(), HandleError> {
+        let [id, kind, tenant, correlation] = texts(&event.properties);
+        let call =
+            sqlx::query(CALL_HANDLE).bind(id).bind(kind).bind(tenant).bind(&event.body).bind(correlation);
+        call.execute(&mut **transaction).await?;
+        Ok(())
+    }
+}
+
+/// The message's id, type, tenant and correlation id.
+fn texts(properties: &BasicProperties) -> [Option<String>; 4] {
+    let [id, kind, correlation] = [properties.message_id(), properties.kind(), properties.correlation_id()]
+        .map(|text| text.as_ref().map(ToString::to_string));
+    let tenant =
+        properties.headers().as_ref().and_then(|headers| headers.inner().get("tenant")?.as_long_string());
+    [id, kind, tenant.map(ToString::to_string), correlation]
+}
+
 async fn call_handle(
     transaction: &Transaction<'_>,
     properties: &BasicProperties,
     body: &[u8],
 ) -> Result<(), tokio_postgres::Error> {
-    let [id, kind, correlation] = [properties.message_id(), properties.kind(), properties.correlation_id()]
-        .map(|text| text.as_ref().map(ToString::to_string));
-    let tenant =
-        properties.headers().as_ref().and_then(|headers| headers.inner().get("tenant")?.as_long_string());
-    let tenant = tenant.map(ToString::to_string);
-    let query = "select handle($1, $2, $3, $4, $5)";
+    let [id, kind, tenant, correlation] = texts(properties);
     transaction
         .query_typed(
-            query,
+            CALL_HANDLE,
             &[
                 (&id, Type::TEXT),
                 (&kind, Type::TEXT),

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use tokio::select;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{sleep, timeout};
-use tokio_postgres::Row;
+use tokio::time::sleep;
 use tokio_postgres::types::Type;
 
 use super::retry::read_job;
-use crate::consumer::connect::{BoxError, Connect, Database};
-use crate::consumer::handle::Handle;
+use crate::consumer::Shared;
+use crate::consumer::driver::Row;
+use crate::consumer::errors::BoxError;
 use crate::consumer::liveness::CANCEL_LIMIT;
 use crate::consumer::retry::Retry;
 use crate::consumer::status::Problem;
-use crate::consumer::{REQUEST_TIMEOUT, Shared};
 use crate::error::Error;
 use crate::inbox::Parameters;
 
@@ -26,11 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const OUTAGE: Retry = Retry { first: POLL_INTERVAL, max: Duration::from_secs(4), jitter: 0.2 };
 
 /// Runs up to `workers` jobs at a time, independently of the broker and of the workers that handle deliveries.
-pub(in crate::consumer) struct Dispatcher<C, H> {
-    shared: Arc<Shared<C, H>>,
-    /// Each job returns its connection if that can be reused.
-    jobs: JoinSet<Option<Database>>,
-    idle: Vec<Database>,
+pub(in crate::consumer) struct Dispatcher {
+    shared: Arc<Shared>,
+    jobs: JoinSet<()>,
     bookmark: Option<String>,
     /// The number of consecutive calls that have failed.
     outages: u32,
@@ -48,9 +45,9 @@ enum NextTake {
     AfterJobs,
 }
 
-impl<C: Connect, H: Handle> Dispatcher<C, H> {
-    pub(in crate::consumer) fn new(shared: Arc<Shared<C, H>>) -> Self {
-        Self { shared, jobs: JoinSet::new(), idle: Vec::new(), bookmark: None, outages: 0 }
+impl Dispatcher {
+    pub(in crate::consumer) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared, jobs: JoinSet::new(), bookmark: None, outages: 0 }
     }
 
     /// Runs until the consumer is asked to stop and the jobs have ended.
@@ -74,7 +71,7 @@ impl<C: Connect, H: Handle> Dispatcher<C, H> {
                 Ok(match row.try_get("verdict")? {
                     "retry" => {
                         let job = read_job(&row, alone, shared.settings.check_sequence)?;
-                        self.jobs.spawn(Arc::clone(&shared).retry(job, turn, self.idle.pop()));
+                        self.jobs.spawn(Arc::clone(&shared).retry(job, turn));
                         if alone { NextTake::AfterJobs } else { NextTake::Now }
                     }
                     "idle" => NextTake::After(POLL_INTERVAL),
@@ -100,13 +97,13 @@ impl<C: Connect, H: Handle> Dispatcher<C, H> {
         match next {
             NextTake::Now => {}
             NextTake::After(pause) => select! {
-                Some(ended) = self.jobs.join_next() => self.on_job_end(ended),
-                () = sleep(pause) => self.idle.truncate(1),
+                Some(ended) = self.jobs.join_next() => on_job_end(ended),
+                () = sleep(pause) => {}
             },
             NextTake::Alone | NextTake::AfterJobs => self.wait_for_jobs(0).await,
         }
         while let Some(ended) = self.jobs.try_join_next() {
-            self.on_job_end(ended);
+            on_job_end(ended);
         }
         self.wait_for_jobs(self.shared.settings.workers - 1).await;
     }
@@ -116,37 +113,32 @@ impl<C: Connect, H: Handle> Dispatcher<C, H> {
         while self.jobs.len() > remaining
             && let Some(ended) = self.jobs.join_next().await
         {
-            self.on_job_end(ended);
-        }
-    }
-
-    fn on_job_end(&mut self, ended: Result<Option<Database>, JoinError>) {
-        match ended {
-            Ok(database) => self.idle.extend(database),
-            // The message is offered again, as after a crash.
-            Err(error) => tracing::error!("the retry of a deferred message was aborted: {error}"),
+            on_job_end(ended);
         }
     }
 
     /// Calls `inbox_take`, and sends the heartbeat that the verdict `slow` asks for.
     async fn take(&mut self, alone: bool) -> Result<Row, BoxError> {
         let shared = &self.shared;
-        self.idle.retain(|database| !database.client.is_closed());
-        let mut database = shared.take_database(&mut self.idle.pop()).await?;
+        let mut loan = shared.connections.borrow().await?;
         let parameters: &Parameters<'_> = &[
             (&shared.inbox.consumer(), Type::TEXT),
             (&shared.settings.queue, Type::TEXT),
             (&alone, Type::BOOL),
             (&self.bookmark, Type::TEXT),
         ];
-        let call = database.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters);
-        let row = timeout(REQUEST_TIMEOUT, call).await?.map_err(Error::from)?;
+        let row = loan.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters).await?;
         self.bookmark = row.try_get("bookmark")?;
-        let mut idle = Some(database);
-        if row.try_get::<_, &str>("verdict")? == "slow" {
-            timeout(REQUEST_TIMEOUT, shared.heartbeat(&mut idle)).await??;
+        if row.try_get::<&str>("verdict")? == "slow" {
+            shared.heartbeat(&mut loan).await?;
         }
-        self.idle.extend(idle);
         Ok(row)
+    }
+}
+
+fn on_job_end(ended: Result<(), JoinError>) {
+    if let Err(error) = ended {
+        // The message is offered again, as after a crash.
+        tracing::error!("the retry of a deferred message was aborted: {error}");
     }
 }

@@ -12,7 +12,7 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};
 use serde_json::{Map, Value, json};
 
-use crate::consumer::connect::BoxError;
+use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
 
 type Getter = fn(&BasicProperties) -> &Option<ShortString>;

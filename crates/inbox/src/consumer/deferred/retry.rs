@@ -5,20 +5,19 @@ use std::sync::Arc;
 use lapin::BasicProperties;
 use tokio::select;
 use tokio::time::{Instant, sleep_until};
-use tokio_postgres::Row;
 
 use super::properties;
 use crate::consumer::Shared;
 use crate::consumer::attempt::Turn;
-use crate::consumer::connect::{Connect, Database};
+use crate::consumer::driver::Row;
+use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
-use crate::consumer::handle::Handle;
 use crate::consumer::job::{Job, Taken};
 use crate::consumer::liveness::CANCEL_LIMIT;
 use crate::consumer::result::StepResult;
 
 /// Reads the row that `inbox_take` has returned for a retry.
-pub(super) fn read_job(row: &Row, alone: bool, check_sequence: bool) -> Result<Job, tokio_postgres::Error> {
+pub(super) fn read_job(row: &Row, alone: bool, check_sequence: bool) -> Result<Job, BoxError> {
     let message_id: String = row.try_get("message_id")?;
     let (mut event, defect) = match properties::decode(row.try_get("properties")?) {
         Ok(event) => {
@@ -47,26 +46,21 @@ pub(super) fn read_job(row: &Row, alone: bool, check_sequence: bool) -> Result<J
     Ok(job)
 }
 
-impl<C: Connect, H: Handle> Shared<C, H> {
-    /// Performs the steps of a retry, through conflicts and outages. Returns the connection if it can be reused.
-    pub(super) async fn retry(
-        self: Arc<Self>,
-        mut job: Job,
-        turn: Turn,
-        mut idle: Option<Database>,
-    ) -> Option<Database> {
+impl Shared {
+    /// Performs the steps of a retry, through conflicts and outages.
+    pub(super) async fn retry(self: Arc<Self>, mut job: Job, turn: Turn) {
         let _in_progress = self.metrics.start_retry();
         let mut turn = Some(turn);
         loop {
             if job.needs_attempt() {
-                let result = self.attempt_unless_stopped(&mut job, &mut idle, &mut turn).await;
+                let result = self.attempt_unless_stopped(&mut job, &mut turn).await;
                 self.decide(&mut job, &result);
             }
             if !job.needs_attempt() {
                 // Until it is settled, a message that runs alone would be blamed for the crash of another handler.
                 turn = turn.filter(|_| job.history.alone);
                 let result = select! {
-                    result = Box::pin(self.save(&job, &mut idle)) => result,
+                    result = Box::pin(self.save(&job)) => result,
                     () = self.stopped_for(CANCEL_LIMIT) => break,
                 };
                 self.decide(&mut job, &result);
@@ -88,21 +82,15 @@ impl<C: Connect, H: Handle> Shared<C, H> {
             let (message_id, aggregate) = (&job.event.message_id, job.event.aggregate());
             tracing::warn!(message_id, aggregate, "an interrupted retry may count as a crash");
         }
-        idle
     }
 
-    async fn attempt_unless_stopped(
-        &self,
-        job: &mut Job,
-        idle: &mut Option<Database>,
-        turn: &mut Option<Turn>,
-    ) -> StepResult {
+    async fn attempt_unless_stopped(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
         if self.is_stopping() {
             return StepResult::Interrupted;
         }
         // Cancelling the attempt drops its connection, which rolls it back.
         select! {
-            result = Box::pin(self.attempt(job, idle, turn)) => result,
+            result = Box::pin(self.attempt(job, turn)) => result,
             () = self.stopped_for(self.settings.drain_limit) => StepResult::Interrupted,
         }
     }

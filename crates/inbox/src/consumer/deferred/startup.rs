@@ -5,20 +5,16 @@ use std::sync::atomic::Ordering;
 use tokio_postgres::types::Type;
 
 use crate::consumer::Shared;
-use crate::consumer::connect::{BoxError, Connect, Database, describe};
-use crate::error::Error;
+use crate::consumer::errors::{BoxError, UNDEFINED_FUNCTION, describe, sqlstate};
 use crate::inbox::Parameters;
 
-impl<C: Connect, H> Shared<C, H> {
+impl Shared {
     /// Moves the messages that were deferred under the name of a partition to the name that the partitions share.
-    pub(in crate::consumer) async fn adopt_partitions(
-        &self,
-        database: &mut Database,
-    ) -> Result<(), BoxError> {
+    pub(in crate::consumer) async fn adopt_partitions(&self) -> Result<(), BoxError> {
         let queue = &self.settings.queue;
         let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (queue, Type::TEXT)];
-        let row = database.call("select postrider.inbox_adopt_partitions($1, $2)", parameters).await;
-        let messages: i64 = row.map_err(Error::from)?.try_get(0)?;
+        let row = self.connections.call("select postrider.inbox_adopt_partitions($1, $2)", parameters).await;
+        let messages: i64 = row?.try_get("inbox_adopt_partitions")?;
         if messages > 0 {
             tracing::info!(queue, messages, "took over the deferred messages of the partitions");
         }
@@ -26,22 +22,24 @@ impl<C: Connect, H> Shared<C, H> {
     }
 
     /// Warns once if the consumer has deferred messages that this loop will not retry.
-    pub(in crate::consumer) async fn warn_of_stranded(&self, database: &mut Database) {
+    pub(in crate::consumer) async fn warn_of_stranded(&self) {
         if self.checked_stranded.load(Ordering::Relaxed) {
             return;
         }
         let queue = self.policy.defers().then_some(&self.settings.queue);
         let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (&queue, Type::TEXT)];
-        let row = database.call("select postrider.inbox_stranded($1, $2)", parameters).await;
-        match row.and_then(|row| row.try_get::<_, Option<String>>(0)).map_err(Error::from) {
+        let row = self.connections.call("select postrider.inbox_stranded($1, $2)", parameters).await;
+        match row.and_then(|row| row.try_get::<Option<String>>("inbox_stranded")) {
             Ok(Some(warning)) => tracing::warn!("{warning}"),
-            Err(Error::NotInstalled(_)) if queue.is_some() => {
-                tracing::warn!("postrider.inbox_stranded is missing: run `postrider init --inbox`");
+            Err(error) if sqlstate(&*error) == UNDEFINED_FUNCTION => {
+                if queue.is_some() {
+                    tracing::warn!("postrider.inbox_stranded is missing: run `postrider init --inbox`");
+                }
             }
-            Ok(None) | Err(Error::NotInstalled(_)) => {}
+            Ok(None) => {}
             Err(error) => {
                 // The next session asks again.
-                tracing::warn!("cannot check for stranded messages: {}", describe(&error));
+                tracing::warn!("cannot check for stranded messages: {}", describe(&*error));
                 return;
             }
         }

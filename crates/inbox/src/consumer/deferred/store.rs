@@ -6,9 +6,10 @@ use tokio_postgres::types::Type;
 
 use super::properties;
 use crate::consumer::Shared;
-use crate::consumer::connect::{Connect, Database};
+use crate::consumer::errors::{BoxError, is_bad_argument};
 use crate::consumer::event::Event;
 use crate::consumer::job::{Job, Taken};
+use crate::consumer::loan::Loan;
 use crate::consumer::outcome::Outcome;
 use crate::consumer::result::StepResult;
 use crate::consumer::step::{Cause, Failure};
@@ -21,17 +22,17 @@ const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(
 
 const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)";
 
-impl<C: Connect, H> Shared<C, H> {
+impl Shared {
     pub(in crate::consumer) async fn save_deferred(
         &self,
-        database: &mut Database,
+        loan: &mut Loan<'_>,
         job: &Job,
         retry_for: Duration,
-    ) -> Result<StepResult, Error> {
+    ) -> Result<StepResult, BoxError> {
         let failure = job.step.action.failure();
         let state = match &job.taken {
-            Some(taken) => settle(database, taken, failure, retry_for).await?,
-            None => self.defer(database, &job.event, failure, retry_for).await?,
+            Some(taken) => settle(loan, taken, failure, retry_for).await?,
+            None => self.defer(loan, &job.event, failure, retry_for).await?,
         };
         Ok(match state.as_str() {
             "retrying" => StepResult::Retrying,
@@ -42,18 +43,18 @@ impl<C: Connect, H> Shared<C, H> {
             "handled" => StepResult::Handled,
             "duplicate" => StepResult::Settled(Outcome::Duplicate),
             "stale" => StepResult::Settled(Outcome::Stale),
-            _ => return Err(Error::Unknown(state)),
+            _ => return Err(Error::Unknown(state).into()),
         })
     }
 
     /// Calls `inbox_defer`, and again with less text for as long as the database cannot represent it.
     async fn defer(
         &self,
-        database: &mut Database,
+        loan: &mut Loan<'_>,
         event: &Event,
         failure: Option<&Failure>,
         retry_for: Duration,
-    ) -> Result<String, Error> {
+    ) -> Result<String, BoxError> {
         let (claim, properties) = (self.claim_for(event), properties::encode(event));
         let (id, aggregate) = (event.usable_id(), claim.aggregate.as_deref());
         // The function has a better text for a missing id than the claim's error.
@@ -79,10 +80,9 @@ impl<C: Connect, H> Shared<C, H> {
                 (&texts.1, Type::TEXT),
                 (&claim.seq, Type::INT8),
             ];
-            let stored = database.call(DEFER, parameters).await;
-            match stored.map_err(Error::from) {
-                Ok(row) => return Ok(row.try_get(0)?),
-                Err(error @ Error::Argument(_)) => texts = fallbacks.next().ok_or(error)?,
+            match loan.call(DEFER, parameters).await {
+                Ok(row) => return row.try_get("inbox_defer"),
+                Err(error) if is_bad_argument(&*error) => texts = fallbacks.next().ok_or(error)?,
                 Err(error) => return Err(error),
             }
         }
@@ -91,11 +91,11 @@ impl<C: Connect, H> Shared<C, H> {
 
 /// Calls `inbox_settle`, and again in ASCII if the database cannot represent the error.
 async fn settle(
-    database: &mut Database,
+    loan: &mut Loan<'_>,
     taken: &Taken,
     failure: Option<&Failure>,
     retry_for: Duration,
-) -> Result<String, Error> {
+) -> Result<String, BoxError> {
     let [error, ascii] = error_texts(failure);
     let mut text = &error;
     loop {
@@ -106,9 +106,9 @@ async fn settle(
             (&failure.map(|failure| failure.cause.reason()), Type::TEXT),
             (text, Type::TEXT),
         ];
-        match database.call(SETTLE, parameters).await.map_err(Error::from) {
-            Err(Error::Argument(_)) if *text != ascii => text = &ascii,
-            settled => return Ok(settled?.try_get(0)?),
+        match loan.call(SETTLE, parameters).await {
+            Err(refusal) if is_bad_argument(&*refusal) && *text != ascii => text = &ascii,
+            settled => return settled?.try_get("inbox_settle"),
         }
     }
 }

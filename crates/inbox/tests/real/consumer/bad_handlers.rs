@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{Event, Gap, GapAnswer, Handle, HandleError};
+use postrider_inbox::consumer::{
+    BoxError, Connect, Database, Event, Gap, GapAnswer, Handle, HandleError, Urls,
+};
 use testenv::{Sql, eventually};
 use tokio::sync::Notify;
 use tokio_postgres::Transaction;
@@ -109,4 +111,61 @@ async fn unencodable_error_text_counts_as_an_attempt() -> Result<()> {
     let row = latin.query_one("select attempts, last_error from postrider.inbox", &[]).await?;
     assert_eq!((row.get::<_, i32>(0), row.get::<_, &str>(1)), (3, "no paper ? no report"));
     Ok(())
+}
+
+/// An error that is its own source, and that may panic when it is displayed.
+#[derive(Debug)]
+struct FaultyError {
+    panics: bool,
+}
+
+impl std::fmt::Display for FaultyError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        assert!(!self.panics, "no text");
+        f.write_str("a cycle")
+    }
+}
+
+impl std::error::Error for FaultyError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self)
+    }
+}
+
+struct ReturnsFaultyErrors;
+
+impl Handle for ReturnsFaultyErrors {
+    async fn handle(&self, event: &Event, _: &Transaction<'_>) -> Result<(), HandleError> {
+        Err(HandleError::poison(FaultyError { panics: event.event_type == "panics" }))
+    }
+}
+
+/// Panics in the first call of each method.
+struct FaultyConnect {
+    urls: Urls,
+    calls: [AtomicU32; 2],
+}
+
+impl Connect for FaultyConnect {
+    async fn broker(&self) -> Result<lapin::Connection, BoxError> {
+        assert!(self.calls[0].fetch_add(1, Relaxed) > 0, "no secret yet");
+        self.urls.broker().await
+    }
+
+    async fn database(&self) -> Result<Database, BoxError> {
+        assert!(self.calls[1].fetch_add(1, Relaxed) > 0, "no secret yet");
+        self.urls.database().await
+    }
+}
+
+#[tokio::test]
+async fn faults_in_errors_and_in_connecting_do_not_end_the_loop() -> Result<()> {
+    let env = TestEnv::new("loop faulty errors").await?;
+    let connect = FaultyConnect { urls: env.urls.clone(), calls: Default::default() };
+    let running = env.run_as(Inbox::new("worker"), connect, ReturnsFaultyErrors);
+    for (kind, error) in [("cycle", "a cycle"), ("panics", "the handler's error panicked: no text")] {
+        env.publish(vec![message(kind, kind)]).await?;
+        assert_eq!(env.parked().await?.text("inbox_parked_error"), Some(error));
+    }
+    running.stop().await.map(drop)
 }

@@ -127,7 +127,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    pub(crate) fn start(consumer: Consumer<impl Connect, impl Handle>) -> Self {
+    pub(crate) fn start(consumer: Consumer<impl Send + Sync + 'static, impl Send + Sync + 'static>) -> Self {
         let (health, metrics) = (consumer.health(), consumer.metrics());
         let (stop, stopped) = oneshot::channel();
         let mut tasks = JoinSet::new();

@@ -15,4 +15,7 @@ mod limits;
 mod logs;
 mod metrics;
 mod non_utf8;
+#[cfg(feature = "sqlx")]
+mod pools;
+mod silence;
 mod status;

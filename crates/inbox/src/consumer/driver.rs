@@ -1,0 +1,98 @@
+//! What the loop needs from a database driver, and from a handler that is written for that driver.
+//!
+//! The implementations only translate. The statements, deadlines and decisions are the same for all of them.
+
+pub(super) mod postgres;
+#[cfg(feature = "sqlx")]
+pub(super) mod sqlx;
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio_postgres::types::FromSql;
+use tracing::Span;
+
+use super::errors::BoxError;
+use super::event::Event;
+use super::handle::{Gap, GapAnswer, HandleError};
+use crate::inbox::Parameters;
+
+/// The deadline of a request that never waits on the server, such as BEGIN or a ping.
+pub(super) const PROMPT: Duration = Duration::from_secs(5);
+
+pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
+
+/// The application's connections and its handler.
+pub(super) trait Driver: Send + Sync {
+    fn broker(&self) -> Answer<'_, lapin::Connection>;
+
+    /// Opens or borrows a connection within `limit`.
+    fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>>;
+
+    /// The application's pool, if the connections come from one.
+    fn pool(&self) -> Option<&dyn Pool>;
+
+    fn span(&self, event: &Event) -> Span;
+
+    fn gap<'a>(&'a self, gap: &'a Gap) -> BoxFuture<'a, GapAnswer>;
+}
+
+/// A pool that belongs to the application.
+pub(super) trait Pool {
+    /// Whether all of its connections are in use.
+    fn is_exhausted(&self) -> bool;
+
+    /// Closes its idle connections without waiting for the server.
+    fn discard_idle(&self);
+}
+
+/// A driver's connection. Dropping it closes the socket without waiting for the server.
+pub(super) trait RawConnection: Send {
+    /// Begins a read-write transaction. The statements in `setup` run before its first query, and cost no round trip.
+    fn begin(&mut self, read_committed: bool, setup: String) -> Answer<'_, Box<dyn RawTransaction + '_>>;
+
+    /// Whether the connection is known to be unusable.
+    fn is_broken(&self) -> bool;
+
+    /// Returns the connection to the application's pool, or closes it if there is none.
+    fn release(self: Box<Self>) -> BoxFuture<'static, ()>;
+}
+
+/// A driver's transaction.
+pub(super) trait RawTransaction: Send {
+    /// Runs one statement and returns its first row.
+    fn query<'a>(&'a mut self, statement: &'a str, parameters: &'a Parameters<'a>)
+    -> Answer<'a, Option<Row>>;
+
+    /// Runs statements in the simple protocol. Returns the first value, which must be text.
+    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>>;
+
+    /// Runs statements of which the last is COMMIT or ROLLBACK. If they succeed, call [`Self::dismiss`].
+    fn end<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()>;
+
+    /// Disposes of a transaction that has ended.
+    fn dismiss(self: Box<Self>);
+
+    /// Calls the handler.
+    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>>;
+
+    /// Whether the server receives a request more often than [`PROMPT`] while the handler runs.
+    fn pings(&self) -> bool;
+}
+
+/// A row from either driver.
+pub(super) enum Row {
+    Postgres(tokio_postgres::Row),
+    #[cfg(feature = "sqlx")]
+    Sqlx(::sqlx::postgres::PgRow),
+}
+
+impl Row {
+    pub(super) fn try_get<'a, T: FromSql<'a>>(&'a self, column: &str) -> Result<T, BoxError> {
+        match self {
+            Self::Postgres(row) => Ok(row.try_get(column)?),
+            #[cfg(feature = "sqlx")]
+            Self::Sqlx(row) => sqlx::decode(row, column),
+        }
+    }
+}

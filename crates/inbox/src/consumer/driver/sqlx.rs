@@ -1,0 +1,167 @@
+//! The driver for sqlx, which borrows connections from the application's pool.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use sqlx::pool::PoolConnection;
+use sqlx::postgres::PgRow;
+use sqlx::{Connection as _, Executor as _, PgPool, Postgres, Row as _, ValueRef as _};
+use tokio::time::timeout;
+use tokio_postgres::types::{FromSql, Type};
+use tracing::Span;
+
+use super::{Answer, Driver, PROMPT, Pool, RawConnection, RawTransaction, Row};
+use crate::consumer::broker_url::connect_any;
+use crate::consumer::errors::{BoxError, Summary, Unanswered};
+use crate::consumer::event::Event;
+use crate::consumer::handle::{Gap, GapAnswer, HandleError, HandleSqlx};
+use crate::inbox::Parameters;
+use crate::sqlx_query::fetch_optional;
+
+pub(in crate::consumer) struct SqlxDriver<H> {
+    pub(in crate::consumer) broker: String,
+    pub(in crate::consumer) pool: PgPool,
+    pub(in crate::consumer) handler: Arc<H>,
+}
+
+impl<H: HandleSqlx> Driver for SqlxDriver<H> {
+    fn broker(&self) -> Answer<'_, lapin::Connection> {
+        Box::pin(connect_any(&self.broker))
+    }
+
+    fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>> {
+        Box::pin(async move {
+            // The pool pings an idle connection before it lends it, and closes it if that wait is cancelled.
+            let limit = if self.pool.num_idle() > 0 { PROMPT } else { limit };
+            let acquired = timeout(limit, self.pool.acquire()).await;
+            let pooled = match acquired {
+                Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) if self.pool.is_exhausted() => {
+                    return Err(
+                        "the pool has no free connection: raise its max_connections, or lower workers".into(),
+                    );
+                }
+                Ok(Err(sqlx::Error::PoolTimedOut)) => {
+                    Err(Unanswered(self.pool.options().get_acquire_timeout()))?
+                }
+                acquired => acquired.map_err(|_| Unanswered(limit))??,
+            };
+            let connection = Connection { pooled: Some(pooled), handler: Arc::clone(&self.handler) };
+            Ok(Box::new(connection) as Box<dyn RawConnection>)
+        })
+    }
+
+    fn pool(&self) -> Option<&dyn Pool> {
+        Some(&self.pool)
+    }
+
+    fn span(&self, event: &Event) -> Span {
+        self.handler.span(event)
+    }
+
+    fn gap<'a>(&'a self, gap: &'a Gap) -> BoxFuture<'a, GapAnswer> {
+        Box::pin(self.handler.gap(gap))
+    }
+}
+
+impl Pool for PgPool {
+    fn is_exhausted(&self) -> bool {
+        self.size() >= self.options().get_max_connections() && self.num_idle() == 0
+    }
+
+    fn discard_idle(&self) {
+        for connection in (0..self.num_idle()).map_while(|_| self.try_acquire()) {
+            drop(connection.detach());
+        }
+    }
+}
+
+struct Connection<H> {
+    /// This is `None` only after the release.
+    pooled: Option<PoolConnection<Postgres>>,
+    handler: Arc<H>,
+}
+
+impl<H: HandleSqlx> RawConnection for Connection<H> {
+    fn begin(&mut self, read_committed: bool, setup: String) -> Answer<'_, Box<dyn RawTransaction + '_>> {
+        Box::pin(async move {
+            let isolation = if read_committed { ", isolation level read committed" } else { "" };
+            let pooled = self.pooled.as_mut().ok_or(sqlx::Error::PoolClosed)?;
+            let inner = pooled.begin_with(format!("begin read write{isolation}; {setup}")).await?;
+            Ok(Box::new(Transaction { inner, handler: &*self.handler }) as Box<dyn RawTransaction>)
+        })
+    }
+
+    /// If a handler has leaked a nested transaction, sqlx would turn the next BEGIN into a savepoint.
+    fn is_broken(&self) -> bool {
+        self.pooled.as_ref().is_none_or(|pooled| pooled.is_in_transaction())
+    }
+
+    fn release(mut self: Box<Self>) -> BoxFuture<'static, ()> {
+        // The destructor of a pooled connection does the same in a task that cannot be cancelled. That task pings the
+        // server, so a silent connection would keep its place in the pool for good.
+        Box::pin(async move {
+            if let Some(mut pooled) = self.pooled.take() {
+                pooled.return_to_pool().await;
+            }
+        })
+    }
+}
+
+impl<H> Drop for Connection<H> {
+    fn drop(&mut self) {
+        drop(self.pooled.take().map(PoolConnection::detach));
+    }
+}
+
+struct Transaction<'a, H> {
+    inner: sqlx::Transaction<'a, Postgres>,
+    handler: &'a H,
+}
+
+impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
+    fn query<'a>(
+        &'a mut self,
+        statement: &'a str,
+        parameters: &'a Parameters<'a>,
+    ) -> Answer<'a, Option<Row>> {
+        Box::pin(async move {
+            let row = fetch_optional(&mut self.inner, statement, parameters).await;
+            Ok(row.map_err(Summary::of_call)?.map(Row::Sqlx))
+        })
+    }
+
+    fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>> {
+        Box::pin(async move {
+            Ok(self.inner.fetch_optional(statements).await?.map(|row| row.try_get(0)).transpose()?)
+        })
+    }
+
+    /// sqlx does not notice that a statement has ended its transaction. It is left with an empty one, which it rolls
+    /// back together with the connection's next request.
+    fn end<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()> {
+        Box::pin(async move {
+            self.inner.execute(format!("{statements}; begin").as_str()).await?;
+            Ok(())
+        })
+    }
+
+    fn dismiss(self: Box<Self>) {}
+
+    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>> {
+        Box::pin(self.handler.handle(event, &mut self.inner))
+    }
+
+    /// The handler has exclusive use of the connection.
+    fn pings(&self) -> bool {
+        false
+    }
+}
+
+/// Decodes a value in the binary format, as tokio-postgres would.
+pub(super) fn decode<'a, T: FromSql<'a>>(row: &'a PgRow, column: &str) -> Result<T, BoxError> {
+    let value = row.try_get_raw(column)?;
+    let kind = value.type_info().oid().and_then(|oid| Type::from_oid(oid.0)).filter(T::accepts);
+    let kind = kind.ok_or_else(|| format!("the column {column} has an unexpected type"))?;
+    T::from_sql_nullable(&kind, if value.is_null() { None } else { Some(value.as_bytes()?) })
+}

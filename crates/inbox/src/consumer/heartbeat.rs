@@ -1,0 +1,113 @@
+//! Runs beside a slow attempt, on another connection. It shows that this process is alive, ends the sessions of a
+//! frozen one that blocks it, and notices if the attempt's own connection is dead.
+
+use std::time::Duration;
+
+use tokio::select;
+use tokio::time::{Instant, sleep};
+use tokio_postgres::types::Type;
+
+use super::Shared;
+use super::driver::Pool;
+use super::errors::{BoxError, Unanswered, describe, is_disconnect};
+use super::loan::{Loan, backends_of_loans};
+use super::watch::{Activity, Watch};
+use crate::inbox::Parameters;
+
+/// An attempt that takes longer than this sends heartbeats.
+const SLOW: Duration = Duration::from_secs(1);
+
+/// `postrider.inbox_heartbeat` allows 20 seconds.
+const INTERVAL: Duration = Duration::from_secs(3);
+
+impl Shared {
+    /// Runs an attempt, and cancels it with an error if its connection is dead.
+    pub(super) async fn with_heartbeats<T>(
+        &self,
+        watch: &Watch,
+        attempt: impl Future<Output = T>,
+    ) -> Result<T, BoxError> {
+        select! {
+            biased;
+            result = attempt => Ok(result),
+            error = self.beat_until_dead(watch) => {
+                self.connections.on_dead(&*error);
+                Err(error)
+            }
+        }
+    }
+
+    /// Acts only on what two heartbeats in a row have found.
+    async fn beat_until_dead(&self, watch: &Watch) -> BoxError {
+        let (connections, started) = (&self.connections, Instant::now());
+        let (mut seemed_dead, mut was_unreachable) = (false, false);
+        sleep(SLOW).await;
+        loop {
+            let progress = *watch.progress();
+            match Box::pin(self.beat(watch.loan, progress.backend)).await {
+                Ok(activity) => {
+                    let seems_dead = progress.seems_dead(
+                        activity,
+                        connections.timeout,
+                        connections.any_died_since(started),
+                    );
+                    match (activity, seemed_dead && seems_dead) {
+                        (Activity::Active, _) => watch.progress().active_at = Some(Instant::now()),
+                        (Activity::Gone, true) => return "the handler's database session is gone".into(),
+                        (Activity::Idle(_), true) => return Unanswered(connections.timeout).into(),
+                        _ => {}
+                    }
+                    (seemed_dead, was_unreachable) = (seems_dead, false);
+                }
+                Err(error) => {
+                    tracing::warn!("cannot check for frozen consumers: {}", describe(&*error));
+                    let is_unreachable =
+                        is_disconnect(&*error) && !connections.driver.pool().is_some_and(Pool::is_exhausted);
+                    if was_unreachable && is_unreachable {
+                        connections.report(&*error);
+                    }
+                    was_unreachable = is_unreachable;
+                }
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Slow attempts take turns, so that together they need one connection.
+    async fn beat(&self, watched: i32, backend: Option<i32>) -> Result<Activity, BoxError> {
+        let mut last_beat = self.liveness.last_beat.lock().await;
+        let mut loan = self.connections.borrow().await?;
+        if last_beat.is_none_or(|last| last.elapsed() >= SLOW) {
+            self.heartbeat(&mut loan).await?;
+            *last_beat = Some(Instant::now());
+        }
+        // The backend's number still finds the session if the handler has ended the transaction.
+        let call = format!(
+            "select min(case when state like 'idle%' and wait_event = 'ClientRead'
+                then extract(epoch from clock_timestamp() - state_change)::float8 else -1 end) as idle
+            from pg_catalog.pg_stat_activity where pid in ({}) or (pid = $3 and datname = current_database())",
+            backends_of_loans()
+        );
+        let parameters: &Parameters<'_> = &[
+            (&self.connections.process, Type::INT4),
+            (&vec![watched], Type::INT4_ARRAY),
+            (&backend, Type::INT4),
+        ];
+        Ok(match loan.call(&call, parameters).await?.try_get("idle")? {
+            Some(seconds) => Duration::try_from_secs_f64(seconds).map_or(Activity::Active, Activity::Idle),
+            None => Activity::Gone,
+        })
+    }
+
+    pub(super) async fn heartbeat(&self, loan: &mut Loan<'_>) -> Result<(), BoxError> {
+        // Ending a commit that waits for a synchronous standby would make it visible too early.
+        let call = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat($1) as pid
+            where pid not in (select a.pid from pg_catalog.pg_stat_activity a where a.wait_event = 'SyncRep')";
+        let row =
+            self.fallbacks.optional(loan.call(call, &[(&self.connections.process, Type::INT4)]).await)?;
+        if let Some(sessions @ 1..) = row.map(|row| row.try_get::<i64>("count")).transpose()? {
+            tracing::warn!(sessions, "terminated the database sessions of a frozen consumer");
+        }
+        Ok(())
+    }
+}

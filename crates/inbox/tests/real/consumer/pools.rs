@@ -1,0 +1,88 @@
+//! The consumer as a guest in the application's sqlx pool.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use postrider_inbox::Inbox;
+use postrider_inbox::consumer::{Consumer, Event, HandleError, HandleSqlx};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Acquire as _, Executor as _, PgPool, Postgres, Transaction};
+use testenv::{Link, Protocol};
+
+use super::fixture::{Running, TestEnv, message, sequenced};
+use super::silence::{TIMEOUT, recovers_from_silence};
+
+struct Handler;
+
+impl HandleSqlx for Handler {
+    async fn handle(
+        &self,
+        event: &Event,
+        transaction: &mut Transaction<'_, Postgres>,
+    ) -> Result<(), HandleError> {
+        let insert = sqlx::query("insert into handled (id, aggregate, seq) values ($1, $2, $3)");
+        transaction
+            .execute(insert.bind(&event.message_id).bind(&event.aggregate_id).bind(event.aggregate_seq))
+            .await?;
+        match event.event_type.as_str() {
+            "good" => {}
+            "slow" => tokio::time::sleep(TIMEOUT + Duration::from_secs(1)).await,
+            "leak" => std::mem::forget(transaction.begin().await?),
+            "unique" => {
+                let inserted = transaction.execute("insert into once values ('taken')").await;
+                inserted.map_err(|error| HandleError::poison(anyhow::Error::from(error)))?;
+            }
+            statement => drop(transaction.execute(statement).await),
+        }
+        Ok(())
+    }
+}
+
+fn consumer(env: &TestEnv, pool: &PgPool) -> Consumer<PgPool, Handler> {
+    Consumer::with_pool(env.settings.clone(), Inbox::new("worker"), &env.urls.broker, pool.clone(), Handler)
+}
+
+#[tokio::test]
+async fn a_handler_cannot_break_the_transaction_or_the_pool() -> Result<()> {
+    let mut env = TestEnv::new("pool handlers").await?;
+    (env.settings.attempts, env.settings.check_sequence) = (2, true);
+    let pool = PgPoolOptions::new().max_connections(1).connect(&env.urls.database).await?;
+    let kinds = ["good", "commit", "good", "rollback", "select 1 / 0", "unique", "leak", "good"];
+    for (round, batch_size) in [(1, 1), (2, 4)] {
+        let messages = kinds.iter().enumerate().map(|(n, kind)| sequenced(&format!("{round}.{n}"), 1, kind));
+        env.publish(messages.collect()).await?;
+        let running = Running::start(consumer(&env, &pool).batches(batch_size, Duration::from_millis(100)));
+        running.wait("all messages", |counts| counts.handled + counts.parked == 8).await?;
+        let counts = running.stop().await?;
+        assert_eq!((counts.handled, counts.unique_violations), (4, 1));
+        assert_eq!(env.number("select count(*) from handled").await?, 4 * round);
+    }
+    pool.begin().await?.commit().await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_connection_serves_a_slow_handler_and_keeps_its_settings() -> Result<()> {
+    let env = TestEnv::new("pool of one").await?;
+    let pool = PgPoolOptions::new().max_connections(1).connect(&env.urls.database).await?;
+    pool.execute("set statement_timeout = '77s'").await?;
+    env.publish(vec![message("E-1", "slow")]).await?;
+    let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
+    running.wait("the message", |counts| counts.handled == 1).await?;
+    assert_eq!(env.number("select ordinal from handled").await?, 1, "the handler has run once");
+    let changed = "select string_agg(name || '=' || setting, ' ') from pg_settings where source = 'session'";
+    assert_eq!(sqlx::query_scalar::<_, String>(changed).fetch_one(&pool).await?, "statement_timeout=77000");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pool_of_silent_connections_is_replaced() -> Result<()> {
+    let check = async |lingers| {
+        let env = TestEnv::new("pool silence").await?;
+        let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+        let pool = PgPoolOptions::new().min_connections(4).connect(&link.through(&env.urls.database)).await?;
+        let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
+        recovers_from_silence(&env, &link, running, lingers).await
+    };
+    tokio::try_join!(check(false), check(true)).map(drop)
+}
