@@ -2,8 +2,11 @@
 
 use anyhow::{Context as _, Result};
 
-use crate::project::{Language, Project, run};
+use crate::conformance::orms::check_example;
+use crate::env::TestEnv;
+use crate::project::{Example, Language, Project, run};
 
+const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const MANUAL: &str = include_str!("../../../../docs/inbox-libraries.md");
 
 /// Makes Git read this checkout whenever it is asked for `$REPOSITORY`.
@@ -13,31 +16,50 @@ const USE_CHECKOUT: &str = r#"export REPOSITORY=127.0.0.1/postrider.git REVISION
     export GIT_CONFIG_KEY_1="url.file://$CHECKOUT.insteadOf" GIT_CONFIG_VALUE_1="https://${REPOSITORY%.git}""#;
 
 /// Runs `before`, the manual's command for `tool`, and `after` in an empty folder.
-async fn install(language: Option<Language>, tool: &str, before: &str, after: &str) -> Result<()> {
+async fn install(language: Language, tool: &str, before: &str, after: &str) -> Result<()> {
     let documented = MANUAL.lines().find(|line| line.starts_with(tool) && line.contains("$REPOSITORY"));
     let documented = documented.with_context(|| format!("find the command for {tool} in the manual"))?;
-    let project = Project::empty(language, &format!("git-{tool}")).await?;
+    let project = Project::empty(Some(language), &format!("git-{tool}")).await?;
     let mut script = project.shell(&format!("{USE_CHECKOUT}\n{before}\n{documented}\n{after}"));
-    script.env("CHECKOUT", std::fs::canonicalize(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))?);
+    script.env("CHECKOUT", std::fs::canonicalize(CHECKOUT)?);
     run(script).await
 }
 
 #[tokio::test]
 async fn pip() -> Result<()> {
     let before = "python3 -m venv .venv\n. .venv/bin/activate";
-    install(Some(Language::Python), "pip", before, "python -c 'from postrider import consume'").await
+    install(Language::Python, "pip", before, "python -c 'from postrider import consume'").await
 }
 
 #[tokio::test]
 async fn go() -> Result<()> {
     let before = r#"go mod init application
         echo 'package main; import "postrider/inbox"; func main() { inbox.New("worker") }' >main.go"#;
-    install(Some(Language::Go), "go", before, "go build").await
+    install(Language::Go, "go", before, "go build").await
 }
 
-/// Compiling the crate would build all of its dependencies again, so this only resolves them.
+/// Runs the producer, the consumer and the test of the Rust page. The consumer must pass the scenario of the ORMs.
 #[tokio::test]
 async fn cargo() -> Result<()> {
-    let after = "cargo tree --depth 2 | grep postrider-credentials";
-    install(None, "cargo", "cargo init --vcs none", after).await
+    let mut project = Project::empty(None, "git-cargo").await?;
+    project.example = Example::read("../../docs/inbox-rust.md", "A producer and a consumer")?;
+    project.add_files(&project.example)?;
+    let env = TestEnv::new().await?;
+    env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
+
+    // The workspace's versions are already downloaded, and a later run reuses their build.
+    let prepare = r#"cp "$CHECKOUT/Cargo.lock" .
+        mkdir .cargo
+        printf 'build.target-dir = "%s"\nprofile.dev = { debug = false, incremental = false }\n' "$BUILD" >.cargo/config.toml"#;
+    let mut script = project.shell(&format!("{USE_CHECKOUT}\n{prepare}\n{}", project.example.build));
+    script.env("CHECKOUT", std::fs::canonicalize(CHECKOUT)?).env("DATABASE_URL", env.scope.admin_url());
+    script.env("BUILD", concat!(env!("CARGO_TARGET_TMPDIR"), "/manual"));
+    run(script).await?;
+    assert_eq!(
+        env.text("select string_agg(routing_key, ' ') from postrider.emitted()").await?,
+        "order.placed"
+    );
+
+    // The handler has two statements. The others are BEGIN, the claim, COMMIT, sqlx's ROLLBACK and the pool's two pings.
+    check_example(&project, 8).await
 }
