@@ -2,6 +2,7 @@
 
 import math
 import random
+from contextlib import suppress
 from typing import Any
 
 from pika.exceptions import ChannelClosedByBroker
@@ -74,5 +75,8 @@ def _exists(connection: Any, queue: str) -> bool | None:
     except ChannelClosedByBroker as error:
         if error.reply_code not in (NOT_FOUND, ACCESS_REFUSED):
             raise
+        # Recent versions of pika raise the same error once more.
+        with suppress(ChannelClosedByBroker):
+            connection.process_data_events()
         return False if error.reply_code == NOT_FOUND else None
     return True

@@ -24,9 +24,6 @@ RESET = """do $$ begin
         delete from postrider.inbox_deferred; delete from postrider.inbox_discarded_seq;
         delete from postrider.inbox_usage;
     end if;
-    if to_regclass('postrider.inbox_turn') is not null then
-        delete from postrider.inbox_turn; delete from postrider.inbox_partitioned;
-    end if;
 end $$"""
 
 EMITTED = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e"

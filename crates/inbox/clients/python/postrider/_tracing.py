@@ -1,9 +1,9 @@
 """Carries the W3C trace context from `emit` to the handler, if OpenTelemetry is installed."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-from ._model import Message
+from ._model import Message, describe
 
 try:
     from opentelemetry import context, trace
@@ -66,6 +66,8 @@ def span(consumer: str, queue: str, message: Message) -> Iterator[None]:
         TraceContextTextMapPropagator().extract({"traceparent": parent} if isinstance(parent, str) else {}),
         trace.SpanKind.CONSUMER,
         attributes,
+        record_exception=False,
+        set_status_on_exception=False,
     ) as current:
         try:
             yield
@@ -73,4 +75,7 @@ def span(consumer: str, queue: str, message: Message) -> Iterator[None]:
             kind = type(error)
             module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
             current.set_attribute("error.type", module + kind.__qualname__)
+            current.set_status(trace.StatusCode.ERROR, f"{kind.__name__}: {describe(error)}")
+            with suppress(Exception):  # This fails for an error whose `__str__` is broken.
+                current.record_exception(error)
             raise

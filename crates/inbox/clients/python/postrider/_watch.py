@@ -32,6 +32,7 @@ class Watch:
         self.is_heartbeat = is_heartbeat
         self.driver: Any = None
         self.phase: Phase = "connecting"
+        self.is_committing = False
         self.age = 0.0
         #: The duration of the current wait.
         self.waited = 0.0

@@ -68,6 +68,7 @@ class Watchdog:
             async with self._database.transaction() as watch.transaction:
                 try:
                     yield watch
+                    watch.is_committing = True
                 except BaseException as error:
                     raised = error
                     raise
@@ -120,6 +121,21 @@ class Watchdog:
         if not (self._runtime.interrupt(watch) or watch.is_heartbeat or watch.stuck):
             watch.stuck = True
             log.warning("a wait for the database cannot be ended: set the driver's connect_timeout")
+
+    async def finish_commits(self) -> None:
+        """Waits for the running commits, and gives up those that take long. Call it before cancelling tasks.
+
+        A driver passes a cancellation on to the server. That would end a commit's wait for a synchronous
+        standby, and another consumer would acknowledge a message whose effect a failover can still lose.
+        """
+        for step in range(110):
+            commits = [it for it in self._open if it.is_committing and it.phase == "library"]
+            if not commits:
+                return
+            if step == 100:
+                for watch in commits:
+                    self.expire(watch)
+            await self._runtime.pause(GRACE / 100)
 
     def report(self, problem: str) -> None:
         """Makes the status `database` until a transaction commits."""

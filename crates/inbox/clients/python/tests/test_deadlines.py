@@ -1,5 +1,6 @@
 """Needs DATABASE_URL: a fresh database with the outbox and the inbox."""
 
+import asyncio
 import logging
 import os
 import threading
@@ -10,9 +11,10 @@ from contextlib import closing, contextmanager
 from typing import Any
 from unittest.mock import patch
 
+import psycopg
 from proxy import Proxy
 from subjects import KINDS, Subject, for_each
-from test_adapters import URL, message
+from test_adapters import URL, message, sql
 
 from postrider import Limits, Processor, Transaction
 from postrider._database import Pool
@@ -78,6 +80,25 @@ class Deadlines(unittest.TestCase):
 
         with Subject("psycopg", timeout=0.5) as subject:
             self.assertEqual(subject.process(then=read), "process")
+
+    def test_a_cancellation_is_not_passed_on_to_a_commit(self) -> None:
+        slow_commit = """
+            create temporary table slow (id int);
+            create function pg_temp.wait() returns trigger language plpgsql as
+                'begin perform pg_advisory_xact_lock(7); return null; end';
+            create constraint trigger wait after insert on slow initially deferred
+                for each row execute function pg_temp.wait();
+            insert into slow values (1)"""
+        waiting = "select count(*) from pg_stat_activity where %s = any (pg_blocking_pids(pid))"
+        with Subject("asyncio") as it, psycopg.connect(URL) as blocker:
+            blocker.execute("select pg_advisory_xact_lock(7)")
+            task = it.loop.create_task(it.processor.process(message(), lambda _, db: db.execute(slow_commit)))
+            while not (task.done() or sql(waiting, blocker.info.backend_pid)):
+                it.finish(asyncio.sleep(0.05))
+            task.cancel()
+            with patch("postrider._heartbeats._END_ABANDONED", "select %s"):
+                self.assertRaises(asyncio.CancelledError, it.finish, task)
+            self.assertEqual(sql(waiting, blocker.info.backend_pid), 1)
 
     def test_a_wait_that_cannot_be_ended_gives_up_the_subscription_until_it_ends(self) -> None:
         connected = threading.Event()

@@ -133,8 +133,7 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             await asyncio.sleep(0.01)
         else:
             self.fail("no retry has run")
-        self.assertEqual(await waiting, "deferred")
-        await self.run_due(processor)
+        self.assertEqual(await waiting, "process")  # Its aggregate is empty, so it is not stored.
         self.assertEqual([it.id for it in self.handled], ["a", "b"])
 
     async def test_a_shutdown_during_a_retry_costs_no_attempt(self):
@@ -166,8 +165,8 @@ class Blocking(unittest.IsolatedAsyncioTestCase):
             rows = db.execute(
                 "select message_id, reason, last_error from postrider.inbox_deferred order by number"
             )
-            self.assertEqual(next(rows), ("a", "failed", r"RuntimeError: 5 \u20ac"))
-            self.assertEqual(next(rows)[:2], (None, "invalid"))
+            self.assertEqual(rows.fetchone(), ("a", "failed", r"RuntimeError: 5 \u20ac"))
+            self.assertEqual(rows.fetchone()[:2], (None, "invalid"))
 
     async def test_a_rejected_first_number_stays_the_baseline_without_the_option(self):
         processor = self.processor(retry_for=None)
@@ -231,7 +230,9 @@ class Asyncio(Blocking):
         self.errors["a"] = RuntimeError()
         with self.assertLogs("postrider"):
             await self.process(processor, message("a"))
-        self.sql("update postrider.inbox_deferred set running = 'beside others' where consumer = %s")
+        self.sql(
+            "update postrider.inbox_deferred set running = 'beside others', priority = 0 where consumer = %s"
+        )
         tasks = [asyncio.create_task(processor._runner.advance([Job(message("b", None, "43"))], handler))]
         await until(lambda: events)
         tasks.append(asyncio.create_task(self.run_due(processor, handler)))

@@ -11,7 +11,7 @@ from .._database import AsyncDatabase
 from .._job import Job
 from .._model import Inbox, Limits, OnOutcome
 from .._partitions import Partitions
-from .._retry import Outage
+from .._retry import Outage, log
 from .._scheduler import Scheduler
 from .._status import Status
 from ._processor import Handler, Processor
@@ -81,7 +81,10 @@ async def consume(
 async def _work_on_retries(processor: Processor, handler: Handler) -> None:
     while not processor._runtime.is_stopping():
         # A handler or a callback can cancel the task in which it runs.
-        await asyncio.gather(processor._retries.work(handler), return_exceptions=True)
+        (error,) = await asyncio.gather(processor._retries.work(handler), return_exceptions=True)
+        if error is not None and not processor._runtime.is_stopping():
+            log.warning("a retry worker was interrupted, and starts again: %r", error)
+            await asyncio.sleep(1)
 
 
 async def _subscribe(

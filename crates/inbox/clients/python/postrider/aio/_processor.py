@@ -132,10 +132,15 @@ class Processor:
 
     async def _cancel(self, tasks: set[asyncio.Task[Any]]) -> None:
         """Cancels the tasks that run attempts, without counting that as a failure, and waits for them."""
+        if all(task.done() for task in tasks):
+            return
         self._runtime.cancellations += 1
         try:
-            for task in tasks:
-                task.cancel()
+            try:
+                await self._runner.calls.watchdog.finish_commits()
+            finally:
+                for task in tasks:
+                    task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
             self._runtime.cancellations -= 1
