@@ -23,7 +23,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use testenv::{Direction, LIMIT, Link, Pooler, Protocol, Worker, eventually};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -129,13 +129,17 @@ impl Subject {
             Variant::Plain => Project::of_library(language).await?.program(line),
             Variant::Released => Project::of_release(language).await?.program(line),
             Variant::Adapter(adapter) => adapter.driver().await?,
+            Variant::Sqlx => bail!("only the Rust loop can use sqlx"),
         }))
     }
 
     async fn start_driver(self, settings: DriverSettings) -> Result<Driver> {
         let Some(mut command) = self.build().await? else {
             rust_log::restart();
-            return Ok(Driver::Task(RustDriver::start(settings)));
+            return Ok(Driver::Task(match self.mode.variant {
+                Variant::Sqlx => RustDriver::start_sqlx(settings),
+                _ => RustDriver::start(settings),
+            }));
         };
         command
             .envs(settings.variable)

@@ -17,6 +17,8 @@ pub(crate) enum Variant {
     Released,
     /// An ORM supplies the connections. This driver's handler only calls `handle`.
     Adapter(Adapter),
+    /// The Rust loop takes its connections from a pool of sqlx.
+    Sqlx,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -67,12 +67,15 @@ async fn every_loop_catches_up_after_every_fault() -> Result<()> {
 
 #[tokio::test]
 async fn every_adapter_catches_up_after_every_fault() -> Result<()> {
-    let all = || Adapter::ALL.map(|adapter| adapter.name).join(",");
+    let all = || Adapter::ALL.map(|adapter| adapter.name).join(",") + ",sqlx";
     let names = std::env::var("CONFORMANCE_ADAPTER").unwrap_or_else(|_| all());
     check_every_fault(names.split(',').map(driver_of_adapter).collect::<Result<_>>()?).await
 }
 
 fn driver_of_adapter(name: &str) -> Result<(Loop, Variant)> {
+    if name == "sqlx" {
+        return Ok((Loop::Rust, Variant::Sqlx));
+    }
     let adapter = Adapter::parse(name)?;
     let kind = match adapter.language {
         Language::Python if name.ends_with("asyncio") => Loop::Asyncio,
