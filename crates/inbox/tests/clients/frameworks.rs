@@ -1,12 +1,14 @@
 //! Runs the framework examples of the libraries' pages as printed, on messages in the format of each preset.
 
+mod spring_boot;
+
 use std::time::Duration;
 
 use anyhow::Result;
 use testenv::consumer::{Message, Value};
-use testenv::{LIMIT, Link, Protocol};
+use testenv::{Link, Protocol};
 
-use crate::env::{TestEnv, message, text_header};
+use crate::env::{Program, TestEnv, aggregate, message, text_header};
 use crate::project::{Language, Project};
 
 const BACKLOG: u32 = 500;
@@ -19,7 +21,7 @@ async fn faststream() -> Result<()> {
 #[tokio::test]
 async fn celery() -> Result<()> {
     check(Language::Python, "Celery", |id, payload| Message {
-        headers: vec![text_header("task", "placed"), text_header("id", id)],
+        headers: [aggregate("42"), vec![text_header("task", "placed"), text_header("id", id)]].concat(),
         ..plain(id, &format!("[[{payload}],{{}},null]"))
     })
     .await
@@ -35,13 +37,14 @@ async fn nestjs() -> Result<()> {
 
 #[tokio::test]
 async fn spring_amqp() -> Result<()> {
-    check(Language::Java, "Spring AMQP", plain).await
+    let service = spring_boot::Service::build("Spring AMQP").await?;
+    check_program(|env, database| service.start(env, database.port(), env.queue.url()), plain).await
 }
 
 #[tokio::test]
 async fn watermill() -> Result<()> {
     check(Language::Go, "Watermill", |id, payload| Message {
-        headers: vec![text_header("_watermill_message_uuid", id)],
+        headers: [aggregate("42"), vec![text_header("_watermill_message_uuid", id)]].concat(),
         ..plain(id, payload)
     })
     .await
@@ -53,8 +56,18 @@ fn plain(id: &str, body: &str) -> Message {
 
 async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Message) -> Result<()> {
     let example = language.example(heading)?;
-    let defers = example.defers();
+    assert!(example.defers(), "the example for {heading} must set retry_for");
     let project = Project::build(language, &heading.replace(' ', "-"), example).await?;
+    let start = |env: &TestEnv, database: &Link| {
+        env.start_example(project.program(&project.example.run), &database.through(&env.database_url()))
+    };
+    check_program(start, encode).await
+}
+
+async fn check_program(
+    start: impl Fn(&TestEnv, &Link) -> Result<Program>,
+    encode: fn(&str, &str) -> Message,
+) -> Result<()> {
     let env = TestEnv::for_examples(&[
         ("x-single-active-consumer", Value::Bool(true)),
         ("x-dead-letter-exchange", Value::Text(String::new())),
@@ -64,8 +77,6 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
     ])
     .await?;
     let database = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
-    let start =
-        || env.start_example(project.program(&project.example.run), &database.through(&env.database_url()));
     let backlog = (1..=BACKLOG).map(|number| encode(&format!("E-{number}"), "{}"));
     env.send(backlog.chain([encode("E-1", "{}"), encode("E-2", r#"{"changed":true}"#)])).await?;
 
@@ -73,12 +84,12 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
     // loses the database there.
     let blocker = env.scope.connect().await?;
     blocker.batch_execute("begin; select postrider.inbox_claim('report-worker', 'E-200')").await?;
-    let killed = start()?;
+    let killed = start(&env, &database)?;
     env.wait_blocked(1).await?;
     drop(killed);
     env.execute("select pg_terminate_backend(pid, 60000) from pg_stat_activity where usename = 'ROLE'")
         .await?;
-    let _consumer = start()?;
+    let _consumer = start(&env, &database)?;
     env.wait_blocked(1).await?;
     database.refuse().await?;
     database.cut().await?;
@@ -86,33 +97,26 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
     tokio::time::sleep(Duration::from_secs(2)).await;
     database.accept().await?;
 
-    if defers {
-        let stored = "select string_agg(message_id || ' ' || reason, ', ') from postrider.inbox_deferred";
-        env.wait_until(&format!("select ({stored}) = 'E-2 mismatch'")).await?;
-    } else {
-        assert_eq!(
-            env.parking.wait_take(LIMIT).await?.message_id(),
-            "E-2",
-            "only the mismatch is dead-lettered"
-        );
-    }
+    let stored = "select string_agg(message_id || ' ' || reason, ', ') from postrider.inbox_deferred";
+    env.wait_until(&format!("select ({stored}) = 'E-2 mismatch'")).await?;
     env.wait_until(&format!("select counter >= {BACKLOG} from report")).await?;
     assert_eq!(env.text("select counter from report").await?, BACKLOG.to_string());
     assert_eq!(env.parking.depth().await?, 0);
     let overtaken = "select count(*) from (select completed_at < lag(completed_at)
         over (order by substr(message_id, 3)::int) as early from postrider.inbox) as messages where early";
     assert_eq!(env.text(overtaken).await?, "0");
-    if defers {
-        check_retry(&env, encode("failing", "{}")).await?;
-    }
-    Ok(())
+    env.execute("select postrider.inbox_discard(number) from postrider.inbox_deferred").await?;
+    check_retries(&env, ["failing", "later"].map(|id| encode(id, "{}"))).await
 }
 
-/// An example that defers messages must also run their retries.
-async fn check_retry(env: &TestEnv, message: Message) -> Result<()> {
+/// An example must pass on the headers that name the aggregate, and must run the retries.
+async fn check_retries(env: &TestEnv, messages: [Message; 2]) -> Result<()> {
     env.execute(&format!("alter table report add constraint closed check (counter <= {BACKLOG})")).await?;
-    env.send([message]).await?;
-    env.wait_until("select count(*) = 1 from postrider.inbox_deferred where reason = 'failed'").await?;
+    env.send(messages).await?;
+    env.wait_until("select count(*) = 2 from postrider.inbox_deferred").await?;
+    let states =
+        "select string_agg(message_id || ' ' || state, ', ' order by number) from postrider.inbox_deferred";
+    assert_eq!(env.text(states).await?, "failing retrying, later blocked");
     env.execute("alter table report drop constraint closed").await?;
-    env.wait_until(&format!("select counter = {BACKLOG} + 1 from report")).await
+    env.wait_until(&format!("select counter = {BACKLOG} + 2 from report")).await
 }
