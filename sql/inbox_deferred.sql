@@ -174,6 +174,7 @@ create table if not exists postrider.inbox_turn (
 create table if not exists postrider.inbox_partitioned (
     consumer text not null,
     queue    text not null,
+    moved_to bigint default 0,  -- the number of the last message that inbox_move_adopted has examined; null when done
     primary key (consumer, queue)
 );
 
@@ -248,13 +249,41 @@ end
 $$;
 revoke execute on function postrider.inbox_owning_queue from public;
 
+-- Gives the next few thousand messages of adopted partitions the name of their queue, so that no statement timeout is
+-- reached. Returns how many it has moved, or null if there was nothing left to examine or another call is at work.
+create or replace function postrider.inbox_move_adopted(consumer text, queue text)
+returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+#variable_conflict use_variable
+declare
+    previous bigint;
+    reached  bigint;
+    moved    bigint;
+begin
+    select p.moved_to into previous from postrider.inbox_partitioned p
+        where p.consumer = consumer and p.queue = queue and p.moved_to is not null for update skip locked;
+    if not found then
+        return null;
+    end if;
+    select d.number into reached from postrider.inbox_deferred d
+        where d.number > previous and d.consumer = consumer order by d.number offset 4999 limit 1;
+    -- A time in the past could lie behind the bookmark of inbox_take.
+    update postrider.inbox_deferred d
+        set queue = queue, due_at = case when d.due_at < clock_timestamp() then clock_timestamp() else d.due_at end
+        where d.number > previous and d.number <= coalesce(reached, 9223372036854775807)
+        and d.consumer = consumer and d.queue <> queue and postrider.inbox_owning_queue(consumer, d.queue) = queue;
+    get diagnostics moved = row_count;
+    update postrider.inbox_partitioned p set moved_to = reached where p.consumer = consumer and p.queue = queue;
+    return moved;
+end
+$$;
+revoke execute on function postrider.inbox_move_adopted from public;
+
 -- Makes the deferred messages of a queue's partitions belong to the queue itself, and returns how many it has moved.
+-- If there are very many, inbox_take starts to move the rest within a minute.
 -- From then on, a process that still reads a single partition also stores and takes them under the queue's name.
 create or replace function postrider.inbox_adopt_partitions(consumer text, queue text)
 returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 #variable_conflict use_variable
-declare
-    moved bigint;
 begin
     perform postrider.inbox_require_read_committed();
     perform postrider.inbox_check(consumer, '-', '');
@@ -266,12 +295,7 @@ begin
         return 0;
     end if;
     perform pg_advisory_xact_lock(1886352250, hashtext(consumer));
-    -- A time in the past could lie behind the bookmark of inbox_take.
-    update postrider.inbox_deferred d
-        set queue = queue, due_at = case when d.due_at < clock_timestamp() then clock_timestamp() else d.due_at end
-        where d.consumer = consumer and d.queue <> queue and postrider.inbox_owning_queue(consumer, d.queue) = queue;
-    get diagnostics moved = row_count;
-    return moved;
+    return postrider.inbox_move_adopted(consumer, queue);
 end
 $$;
 revoke execute on function postrider.inbox_adopt_partitions from public;
@@ -294,7 +318,7 @@ begin
             where d.consumer = consumer and d.queue > s.name and d.due_at is not null)
         from stored s where s.name is not null)
     select case count(*) when 1 then 'queue ' else 'queues ' end || string_agg('"' || s.name || '"', ', ') into queues
-        from stored s where s.name is not null and s.name is distinct from own;
+        from stored s where s.name is not null and postrider.inbox_owning_queue(consumer, s.name) is distinct from own;
     return 'the consumer ' || consumer || ' has deferred messages from the ' || queues || case
         when queue is null then '. This process has no retry_for, so it does not retry them, and later messages'
             || ' overtake them. Set retry_for until `postrider inbox list` shows none.'
@@ -883,7 +907,9 @@ set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set j
 declare
     moment     timestamptz := clock_timestamp();
     -- The bookmark lists where to look for any due head, when it was last ignored, and where each priority starts.
-    marks      timestamptz[] := array(select to_timestamp(mark::float8) from string_to_table(bookmark, ' ') mark);
+    -- After the verdict alone, it ends with an exclamation mark.
+    marks      timestamptz[] := array(
+        select to_timestamp(mark::float8) from string_to_table(rtrim(bookmark, '!'), ' ') mark);
     starts     timestamptz[] := '{}';
     first_due  timestamptz;
     priorities integer[] := '{}';
@@ -900,6 +926,11 @@ begin
     end if;
     queue := postrider.inbox_owning_queue(consumer, queue);
     if (moment - marks[2] between interval '0' and interval '1 minute') is not true then
+        if postrider.inbox_move_adopted(consumer, queue) is not null then
+            verdict := 'again';
+            bookmark := '0 0';
+            return;
+        end if;
         marks := array['-infinity', moment];
     end if;
     -- If the server crashes before this commit is on disk, the message is only taken again.
@@ -916,6 +947,11 @@ begin
     end if;
 
     verdict := 'idle';
+    -- The caller has paused its other handlers for a message that another process may have taken by now.
+    if alone and bookmark like '%!' then
+        verdict := 'again';
+        priorities := case priorities[1] when 0 then array[0] else '{}' end;
+    end if;
     <<search>>
     foreach preferred in array priorities loop
         for candidate in select d.number, d.key, d.due_at from postrider.inbox_deferred d
@@ -954,7 +990,7 @@ begin
     -- The microsecond makes up for the rounding of to_timestamp.
     bookmark := array_to_string(array(
         select extract(epoch from least(mark, moment - interval '2 seconds') - interval '1 microsecond')
-        from unnest(array[first_due, marks[2]] || starts) mark), ' ');
+        from unnest(array[first_due, marks[2]] || starts) mark), ' ') || case verdict when 'alone' then '!' else '' end;
 end
 $$;
 revoke execute on function postrider.inbox_take from public;

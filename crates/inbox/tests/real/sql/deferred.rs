@@ -72,6 +72,24 @@ async fn a_queue_adopts_the_messages_of_its_partitions() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_large_backlog_is_adopted_in_several_calls() -> Result<()> {
+    let (_db, sql) = database("large adoption").await?;
+    let adopt = "
+        insert into inbox_deferred (consumer, queue, source, rank, state, bytes, content_sha256, properties, body)
+        select 'c', 'q.1', '', 0, 'blocked', 0, '', '', '' from generate_series(1, 11000);
+        select inbox_adopt_partitions('c', 'q')";
+    assert_eq!(text(&sql, adopt).await?, "5000");
+    let mut bookmark: Option<String> = None;
+    for verdict in ["again", "again", "idle"] {
+        let taken = sql.query_one("select * from inbox_take('c', 'q', bookmark => $1)", &[&bookmark]).await?;
+        assert_eq!(taken.get::<_, &str>("verdict"), verdict);
+        bookmark = taken.get("bookmark");
+    }
+    assert_eq!(text(&sql, "select distinct queue from inbox_deferred").await?, "q");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_process_is_warned_of_messages_that_it_does_not_retry() -> Result<()> {
     let (_db, sql) = database("stranded").await?;
     text(&sql, &format!("set role postrider_consumer; {}", defer("a", "'poison', queue => 'old'"))).await?;

@@ -264,6 +264,9 @@ async fn a_retry_runs_alone_only_after_two_kills_and_not_right_after_another() -
     consumer.retry(true, |_| End::TimesOut).await?;
     assert_ne!(consumer.retry(false, |_| End::TimesOut).await?, "alone");
     assert_eq!(consumer.retry_many(1, |_| End::TimesOut).await?, ["alone"]);
+    // Another process takes the suspects first. The remaining head must not run alone in their place.
+    text(&consumer.sql, "select inbox_take('c'); select inbox_take('c')").await?;
+    assert_eq!(consumer.retry(true, |_| End::TimesOut).await?, "again");
     Ok(())
 }
 
