@@ -43,7 +43,7 @@ pub(crate) enum Inbox {
         #[command(flatten)]
         output: Output,
     },
-    /// Retry deferred messages now, or reset a failed or unreconciled message so that its next delivery is processed
+    /// Make deferred messages due now, or reset a failed or unreconciled message so that its next delivery is processed
     Retry {
         #[command(flatten)]
         messages: MessageSelection,

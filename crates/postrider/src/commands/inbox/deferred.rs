@@ -3,6 +3,7 @@
 //! Each message is changed in a transaction of its own and reported at once, so the output is also true after an
 //! error or a signal.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use anyhow::bail;
@@ -33,6 +34,7 @@ pub(super) async fn retry(
 ) -> anyhow::Result<ExitCode> {
     freeze(admin, &mut selection).await?;
     let (mut due, mut followers, mut stopped) = (0, 0, 0);
+    let mut queues = BTreeSet::new();
     loop {
         let page = deferred::oldest_first(admin, &selection, None, PAGE).await?;
         let Some(last) = page.last() else { break };
@@ -47,6 +49,7 @@ pub(super) async fn retry(
             match result {
                 Retried::Due => {
                     due += 1;
+                    queues.insert(message.queue);
                     print(&format!("{name} is due now\n"))?;
                 }
                 Retried::Blocked if is_named => {
@@ -70,15 +73,20 @@ pub(super) async fn retry(
     if due == 0 {
         return Ok(failure("no message was made due"));
     }
-    print(&format!(
-        "a running consumer now retries {}{}\n",
-        count(due, "message"),
-        if followers > 0 {
-            format!(", and then handles {}", count(followers, "follower"))
+    let behind = if followers > 0 {
+        format!(", with {} waiting", count(followers, "follower"))
+    } else {
+        String::new()
+    };
+    print(&format!("made {} due{behind}\n", count(due, "message")))?;
+    for queue in queues {
+        let reads = if queue.is_empty() {
+            "has no queue name".to_owned()
         } else {
-            String::new()
-        }
-    ))?;
+            format!("reads the queue {queue:?}")
+        };
+        print(&format!("retrying needs a running consumer with retry_for that {reads}\n"))?;
+    }
     Ok(exit_code(stopped == 0))
 }
 

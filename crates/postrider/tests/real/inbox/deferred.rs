@@ -90,7 +90,11 @@ async fn deferred_messages_are_listed_shown_retried_and_discarded() -> Result<()
     );
     assert_eq!(listed(&program, "--aggregate order/2").await?, "B-1 stopped, B-1 retrying, B-2 blocked");
     let report = expect_error(&program, "inbox retry --consumer w --all", 1, "--number 6").await?;
-    ensure!(report.contains("retries 2 messages, and then handles 2 followers"), "{report}");
+    ensure!(report.contains("made 2 messages due, with 2 followers waiting"), "{report}");
+    ensure!(
+        report.ends_with("needs a running consumer with retry_for that reads the queue \"q\"\n"),
+        "{report}"
+    );
 
     for selector in ["--id B-1", "--number 6"] {
         expect(&program, &format!("inbox discard --consumer w {selector} --yes"), 0).await?;
@@ -135,7 +139,7 @@ async fn a_discard_starts_with_the_last_message_and_reports_one_that_was_handled
     )
     .await?;
     let (report, _) = expect(&program, "inbox retry --consumer w --all", 0).await?;
-    ensure!(report.contains("retries 1 message, and then handles 509 followers"), "{report}");
+    ensure!(report.contains("made 1 message due, with 509 followers waiting"), "{report}");
 
     let handler = scope.connect().await?;
     handler.batch_execute("begin; select postrider.inbox_claim('w', '1', content => '1')").await?;
