@@ -17,7 +17,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Each minute in the rules is replaced with this many seconds.
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
-const THRESHOLDS: [(&str, &str); 7] = [
+const THRESHOLDS: [(&str, &str); 8] = [
+    ("attempt_seconds) > 900", "attempt_seconds) > 10"),
     ("overdue_seconds) > 600", "overdue_seconds) > 5"),
     ("postrider_oldest_spilled_seconds > 900", "postrider_oldest_spilled_seconds > 10"),
     ("postrider_scheduled_late_seconds > 60", "postrider_scheduled_late_seconds > 5"),
@@ -43,6 +44,11 @@ impl Prometheus {
 
     /// Like [`Self::start`], with one target for each of these values of the label `namespace`.
     pub async fn with_namespaces(rules: &Path, namespaces: &[&str]) -> Result<Self> {
+        Self::with_job(rules, "  - job_name: postrider", namespaces).await
+    }
+
+    /// Like [`Self::with_namespaces`]. `job` is an indented item of `scrape_configs`, without its targets.
+    pub async fn with_job(rules: &Path, job: &str, namespaces: &[&str]) -> Result<Self> {
         let work_dir = WorkDir::create("prometheus", Account::find("prometheus")?)?;
         let rules = std::fs::read_to_string(rules).with_context(|| format!("read {}", rules.display()))?;
         work_dir.write("rules.yml", &scale_rules(&rules)?)?;
@@ -54,7 +60,7 @@ impl Prometheus {
         let settings = format!(
             "global: {{scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 500ms}}\n\
              rule_files: [rules.yml]\n\
-             scrape_configs:\n  - job_name: postrider\n    static_configs: [{groups}]\n"
+             scrape_configs:\n{job}\n    static_configs: [{groups}]\n"
         );
         let settings = work_dir.write("prometheus.yml", &settings)?;
         let data = work_dir.subfolder("data")?;

@@ -129,11 +129,23 @@ async fn raise_alerts(kind: Loop, watcher: &Watcher<'_>) -> Result<()> {
     }
     watcher.expect_dashboard().await?;
 
+    env.execute(
+        "update postrider.inbox_deferred set deferred_at = now() - interval '16 min' where message_id = 'P'",
+    )
+    .await?;
+    // Every handler waits for this lock.
+    let blocker = env.scope.connect().await?;
+    blocker.batch_execute("begin; lock table handled").await?;
+    env.send([own("H", "placed")]).await?;
+    watcher.wait_value("postrider_inbox_deferred_oldest_seconds > 900").await?;
+    watcher.wait_alert("Overdue").await?;
+    watcher.wait_alert("HandlerHangs").await?;
+    blocker.batch_execute("rollback").await?;
+
     consumer.stop().await?;
     env.execute("select postrider.inbox_retry(min(number)) from postrider.inbox_deferred").await?;
-    for alert in ["Overdue", "Failed"] {
-        watcher.wait_alert(alert).await?;
-    }
+    watcher.wait_value("postrider_inbox_deferred_overdue_seconds > 5").await?;
+    watcher.wait_alert("Failed").await?;
 
     // An inbox of 0.3.0 has no such table.
     env.execute("drop table postrider.inbox_deferred cascade").await?;

@@ -54,3 +54,35 @@ postrider_inbox_deferred:
     - overdue_seconds:
         usage: GAUGE
         description: Time since the earliest retry that has not started fell due.
+
+# This query reads one index entry for each consumer. It is separate so that the previous one still works for a role
+# that may not read deferred_at.
+postrider_inbox_deferred_oldest:
+  query: |
+    with recursive oldest as (
+      (select consumer, deferred_at from postrider.inbox_deferred order by consumer collate "C", deferred_at limit 1)
+      union all
+      select following.*
+        from oldest,
+             lateral (select consumer, deferred_at from postrider.inbox_deferred
+                       where consumer collate "C" > oldest.consumer
+                       order by consumer collate "C", deferred_at limit 1) following)
+    select consumer, greatest(extract(epoch from now() - deferred_at), 0)::float8 as seconds from oldest
+  metrics:
+    - consumer:
+        usage: LABEL
+        description: The consumer's name.
+    - seconds:
+        usage: GAUGE
+        description: Time since the oldest deferred message was stored.
+
+# The libraries hold an advisory lock of this class in each transaction of a handler.
+postrider_inbox_longest:
+  query: |
+    select greatest(extract(epoch from now() - min(a.xact_start)), 0)::float8 as attempt_seconds
+      from pg_locks l join pg_stat_activity a using (pid)
+     where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2 and a.datname = current_database()
+  metrics:
+    - attempt_seconds:
+        usage: GAUGE
+        description: The age of the oldest open transaction of any handler in the database.

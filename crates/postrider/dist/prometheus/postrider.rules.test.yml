@@ -402,9 +402,64 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, consumer: large}
             exp_annotations:
-              summary: "A retry of large is 20m 0s overdue"
-              description: "No process with retry_for is running for its queue, or the retries cannot keep up."
+              summary: "A deferred message of large has waited for 20m 0s"
+              description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+
+  - name: a message keeps failing on schedule, and a first attempt hangs
+    interval: 1m
+    input_series:
+      - {series: 'postrider_inbox_deferred_oldest_seconds{consumer="failing"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_deferred_overdue_seconds{consumer="failing"}', values: "0x30"}
+      - {series: 'postrider_inbox_deferred_oldest_seconds{consumer="busy"}', values: "120x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{instance="hanging"}', values: "0+60x30"}
+      - {series: 'postrider_inbox_longest_attempt_seconds{instance="slow"}', values: "120x30"}
+    alert_rule_test:
+      - {alertname: PostriderInboxOverdue, eval_time: 14m, exp_alerts: []}
+      - alertname: PostriderInboxOverdue
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, consumer: failing}
+            exp_annotations:
+              summary: "A deferred message of failing has waited for 16m 0s"
+              description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+      - {alertname: PostriderInboxHandlerHangs, eval_time: 14m, exp_alerts: []}
+      - alertname: PostriderInboxHandlerHangs
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: hanging}
+            exp_annotations:
+              summary: "A handler has been running for 16m 0s in the database of hanging"
+              description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
+
+  - name: messages wait in a queue that is unread or read too slowly
+    interval: 1m
+    input_series:
+      - {series: 'rabbitmq_detailed_queue_messages{job="postrider-queues", vhost="v", queue="unread"}', values: "1x30"}
+      - {series: 'rabbitmq_detailed_queue_messages{job="postrider-queues", vhost="v", queue="slow"}', values: "1000x30"}
+      - {series: 'rabbitmq_detailed_channel_messages_acked_total{job="postrider-queues", channel="1", vhost="v", queue="slow"}', values: "0+50x30"}
+      - {series: 'rabbitmq_detailed_queue_messages{job="postrider-queues", vhost="v", queue="fast"}', values: "1000x30"}
+      - {series: 'rabbitmq_detailed_channel_messages_acked_total{job="postrider-queues", channel="1", vhost="v", queue="fast"}', values: "0+100x30"}
+      - {series: 'rabbitmq_detailed_queue_messages{job="postrider-queues", vhost="v", queue="purged"}', values: "1000x5 0x2 1x20"}
+      - {series: 'rabbitmq_detailed_queue_messages{job="postrider-queues", vhost="v", queue="fast.parked"}', values: "1x30"}
+      - {series: 'rabbitmq_detailed_queue_messages{job="other", vhost="v", queue="unrelated"}', values: "1x30"}
+    alert_rule_test:
+      - {alertname: PostriderQueueBehind, eval_time: 14m, exp_alerts: []}
+      - alertname: PostriderQueueBehind
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: postrider-queues, vhost: v, queue: unread}
+            exp_annotations:
+              summary: "A message has waited in the queue unread for 15 minutes"
+              description: "The queue's consumer is not running, is not ready or is too slow."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderqueuebehind
+          - exp_labels: {severity: warning, job: postrider-queues, vhost: v, queue: slow}
+            exp_annotations:
+              summary: "A message has waited in the queue slow for 15 minutes"
+              description: "The queue's consumer is not running, is not ready or is too slow."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderqueuebehind
 
   - name: a gap is recorded and then recovered
     interval: 1m

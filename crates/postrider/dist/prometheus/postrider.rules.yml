@@ -360,12 +360,41 @@ groups:
           description: "At the limit it stops consuming, for all aggregates. Run postrider inbox list to see why messages fail."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxnearlyfull
 
+      # The second term notices sooner that nothing runs the retries, and also works with the queries of 0.4.0.
       - alert: PostriderInboxOverdue
-        expr: max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_overdue_seconds) > 600
-        for: 1m
+        expr: |
+          max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_oldest_seconds) > 900
+            or max by (cluster, namespace, job, consumer) (postrider_inbox_deferred_overdue_seconds) > 600
         labels:
           severity: warning
         annotations:
-          summary: "A retry of {{ $labels.consumer }} is {{ $value | humanizeDuration }} overdue"
-          description: "No process with retry_for is running for its queue, or the retries cannot keep up."
+          summary: "A deferred message of {{ $labels.consumer }} has waited for {{ $value | humanizeDuration }}"
+          description: "Its retries fail or hang, it is stopped, or no process with retry_for reads its queue. Run postrider inbox list."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxoverdue
+
+      - alert: PostriderInboxHandlerHangs
+        expr: max by (cluster, namespace, job, instance) (postrider_inbox_longest_attempt_seconds) > 900
+        labels:
+          severity: warning
+        annotations:
+          summary: "A handler has been running for {{ $value | humanizeDuration }} in the database of {{ $labels.instance }}"
+          description: "Its message and the later ones of that aggregate wait until it returns. Restart the process, and give the handler's calls a timeout."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderinboxhandlerhangs
+
+      # This needs RabbitMQ's own metrics; see prometheus.yml. A quorum queue does not report the age of its messages.
+      # But if it held more of them 15 minutes ago than have been acknowledged since, one of those is still there.
+      # The last term excludes a queue that was emptied in another way.
+      - alert: PostriderQueueBehind
+        expr: |
+          max by (cluster, namespace, job, vhost, queue) (
+            rabbitmq_detailed_queue_messages{job="postrider-queues", queue!~".*[.]parked|postrider[.]canary[.].*"} offset 15m
+          ) > (
+            sum by (cluster, namespace, job, vhost, queue) (increase(rabbitmq_detailed_channel_messages_acked_total[15m]))
+              or 0 * max by (cluster, namespace, job, vhost, queue) (rabbitmq_detailed_queue_messages)
+          ) and min_over_time((max by (cluster, namespace, job, vhost, queue) (rabbitmq_detailed_queue_messages))[15m:1m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A message has waited in the queue {{ $labels.queue }} for 15 minutes"
+          description: "The queue's consumer is not running, is not ready or is too slow."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderqueuebehind

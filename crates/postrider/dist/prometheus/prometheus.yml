@@ -15,6 +15,15 @@ scrape_configs:
       # http.listen of each relay; it has to be an address that Prometheus can reach.
       - targets: [postrider:9465]
 
+  # PostriderQueueBehind watches the queues of the job with this name. List every node of the broker.
+  # - job_name: postrider-queues
+  #   metrics_path: /metrics/detailed
+  #   params:
+  #     family: [queue_coarse_metrics, channel_queue_metrics]
+  #     vhost: [shop]
+  #   static_configs:
+  #     - targets: [rabbitmq:15692]
+
 # To send alerts to Alertmanager:
 # alerting:
 #   alertmanagers:

@@ -151,6 +151,7 @@ const ROWS: &[(&str, &[Panel])] = &[
                 Unit::Number,
                 &["postrider_inbox_deferred_stopped_messages"],
             ),
+            Panel("Age of the oldest message", Unit::Seconds, &["postrider_inbox_deferred_oldest_seconds"]),
             Panel("Lateness of retries", Unit::Seconds, &["postrider_inbox_deferred_overdue_seconds"]),
         ],
     ),
@@ -174,6 +175,7 @@ const ROWS: &[(&str, &[Panel])] = &[
         &[
             Panel("Consumers connected to both servers", Unit::Number, &["postrider_inbox_connected"]),
             Panel("Messages being handled", Unit::Number, &["postrider_inbox_in_progress"]),
+            Panel("Longest running attempt", Unit::Seconds, &["postrider_inbox_longest_attempt_seconds"]),
         ],
     ),
     (

@@ -25,8 +25,15 @@ const LIMIT: Duration = Duration::from_secs(180);
 /// The fault-free period before and after the takeover. It corresponds to ten minutes in the rules.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Only promtool tests this alert, because it takes two hosts to have two databases with one address.
-const NEEDS_TWO_HOSTS: &str = "PostriderDeploymentAmbiguous";
+/// The alerts for which this command has no fault. promtool tests all of them.
+const TESTED_ELSEWHERE: [&str; 3] = [
+    // It takes two hosts to have two databases with one address.
+    "PostriderDeploymentAmbiguous",
+    // The conformance suite raises it with each consumer loop.
+    "PostriderInboxHandlerHangs",
+    // The test of `doctor` for partitions raises it, on a broker that serves metrics.
+    "PostriderQueueBehind",
+];
 const RULES: &str = "crates/postrider/dist/prometheus/postrider.rules.yml";
 
 pub(crate) async fn run(root: &Path, yes: bool) -> Result<()> {
@@ -40,7 +47,8 @@ pub(crate) async fn run(root: &Path, yes: bool) -> Result<()> {
     let rules = std::fs::read_to_string(root.join(RULES)).context("read the rules")?;
     let names = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let seen: BTreeSet<_> = Fault::ALL.iter().flat_map(|fault| fault.raises()).copied().collect();
-    let unseen: Vec<_> = names.filter(|name| !seen.contains(name) && *name != NEEDS_TWO_HOSTS).collect();
+    let unseen: Vec<_> =
+        names.filter(|name| !seen.contains(name) && !TESTED_ELSEWHERE.contains(name)).collect();
     ensure!(unseen.is_empty(), "raise every alert: there is no fault for {}", unseen.join(", "));
     Ok(())
 }

@@ -52,6 +52,8 @@ impl Watched {
         Queue::bound(&broker, &queue, QueueKind::Quorum, env.name()).await?;
         let consumer = Command::new(example)
             .args([&env.scope.admin_url(), &broker, &queue, &prometheus.target(2)])
+            // Only a loop that parks leaves the failed rows of PostriderInboxFailed.
+            .arg("--park")
             // The consumer exits when its stdin closes.
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
