@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{DeclareArgs, Queue};
 use crate::config::{Config, ConfigError, build};
-use crate::output::{print, print_json, print_stderr};
+use crate::output::{notice, print, print_json, print_stderr};
 
 pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
     let mut settings = build::publisher(config)?;
@@ -37,6 +37,16 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
         Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
         result => result?,
     };
+    if let Some(count) = args.partitions {
+        notice(&format!(
+            "to read all partitions, give each replica queue={:?}, partitions={count} and retry_for",
+            args.name
+        ));
+        notice(
+            "order across a restart of RabbitMQ needs Khepri or sequence numbers, because aggregates can otherwise \
+             move to another partition; `postrider doctor` checks for Khepri if rabbitmq.management_url is set",
+        );
+    }
     let results =
         declarations.iter().map(|Declaration { object, existed }| (object, state(*existed, args.dry_run)));
     if args.output.json {

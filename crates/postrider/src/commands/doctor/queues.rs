@@ -3,6 +3,7 @@
 mod delays;
 mod loss;
 mod members;
+mod partitions;
 mod policy;
 mod rejects;
 mod settings;
@@ -69,6 +70,14 @@ struct Queue {
     delayed_retry: Option<String>,
 }
 
+/// Where the messages of an exchange can go.
+#[derive(Default)]
+struct Destinations {
+    /// The exchanges on the way, including the first.
+    exchanges: Vec<String>,
+    queues: BTreeSet<String>,
+}
+
 /// Checks every queue reachable from `exchange`, following exchange-to-exchange bindings.
 ///
 /// `unrouted` is the level to report if there is no such queue.
@@ -84,12 +93,14 @@ pub(super) async fn check(
     };
     findings.extend(broker_time.and_then(clock::check));
     let version = overview.rabbitmq_version.split('.').next().and_then(|major| major.parse().ok());
-    let names = queues(api, vhost, exchange).await?;
-    if names.as_ref().is_some_and(BTreeSet::is_empty) {
+    let reached = destinations(api, vhost, exchange).await?;
+    if reached.as_ref().is_some_and(|reached| reached.queues.is_empty()) {
         findings.push(unbound(vhost, exchange, unrouted));
     }
+    let reached = reached.unwrap_or_default();
+    findings.extend(partitions::check(api, vhost, &reached.exchanges, version.unwrap_or_default()).await?);
     let (mut checked, deadline) = (Vec::new(), Instant::now() + STATISTICS_TIMEOUT);
-    for name in names.unwrap_or_default() {
+    for name in reached.queues {
         let Some(queue) = fetch_queue(api, vhost, &name, deadline).await? else { continue };
         // A stream keeps messages by retention, whether or not they were read, and has no dead-lettering.
         if queue.kind == "stream" {
@@ -157,9 +168,9 @@ async fn check_dead_letters(api: &Management, vhost: &str, queue: &Queue) -> any
             (format!("the queue {target:?}, which does not exist"), missing)
         }
         (Some(exchange), key) => {
-            let problem = match queues(api, vhost, exchange).await? {
+            let problem = match destinations(api, vhost, exchange).await? {
                 None => "does not exist",
-                Some(queues) if queues.is_empty() => "has no queue bound",
+                Some(reached) if reached.queues.is_empty() => "has no queue bound",
                 Some(_) => return Ok(None),
             };
             let missing = definitions::dead_letter_queue(vhost, exchange, key.unwrap_or("#"));
@@ -191,26 +202,26 @@ fn without_statistics(vhost: &str, name: &str) -> Finding {
         .fix(format!("rabbitmqctl list_policies --vhost {}", quoted(vhost)))
 }
 
-/// Returns the queues behind the exchange or its alternate exchange, or `None` if the exchange does not
+/// Returns what is behind the exchange or its alternate exchange, or `None` if the exchange does not
 /// exist.
-async fn queues(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<Option<BTreeSet<String>>> {
+async fn destinations(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<Option<Destinations>> {
     let Some(found) = api.get::<Exchange>(&["exchanges", vhost, exchange]).await? else {
         return Ok(None);
     };
-    let queues = bound_queues(api, vhost, exchange).await?;
-    if !queues.is_empty() {
-        return Ok(Some(queues));
+    let reached = follow_bindings(api, vhost, exchange).await?;
+    if !reached.queues.is_empty() {
+        return Ok(Some(reached));
     }
     let policy = fetch_policy(api, vhost, found.policy.as_deref()).await?;
     let key = "alternate-exchange";
     let alternate = found.arguments.get(key).or_else(|| policy.as_ref()?.definition.get(key));
     match alternate.and_then(Value::as_str) {
-        Some(alternate) => bound_queues(api, vhost, alternate).await.map(Some),
-        None => Ok(Some(queues)),
+        Some(alternate) => follow_bindings(api, vhost, alternate).await.map(Some),
+        None => Ok(Some(reached)),
     }
 }
 
-async fn bound_queues(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<BTreeSet<String>> {
+async fn follow_bindings(api: &Management, vhost: &str, exchange: &str) -> anyhow::Result<Destinations> {
     let (mut exchanges, mut at, mut queues) = (vec![exchange.to_owned()], 0, BTreeSet::new());
     while at < exchanges.len() {
         let path = ["exchanges", vhost, &exchanges[at], "bindings", "source"];
@@ -224,7 +235,7 @@ async fn bound_queues(api: &Management, vhost: &str, exchange: &str) -> anyhow::
         }
         at += 1;
     }
-    Ok(queues)
+    Ok(Destinations { exchanges, queues })
 }
 
 async fn fetch_policy(api: &Management, vhost: &str, name: Option<&str>) -> anyhow::Result<Option<Policy>> {

@@ -9,6 +9,7 @@ mod message_ids;
 mod new_brokers;
 mod obstacles;
 mod other_tools;
+mod partitions;
 mod privileges;
 mod queue_settings;
 mod server;
@@ -38,6 +39,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("message_ids.rs"),
     include_str!("new_brokers.rs"),
     include_str!("obstacles.rs"),
+    include_str!("partitions.rs"),
     include_str!("privileges.rs"),
     include_str!("server.rs"),
     include_str!("../../faults/quarantine/auto_retry.rs"),
