@@ -32,18 +32,18 @@ function observePools(): void {
   const { connect } = Pool.prototype;
   Pool.prototype.connect = function (this: Pool, ...values: unknown[]) {
     const result = Reflect.apply(connect, this, values);
-    if (current.getStore()?.hasBegun === false) {
+    if (current.getStore()?.isInWork === false) {
       result?.then((client: PoolClient) => noteBorrowed(this, client), ignore);
     }
     return result;
   };
 }
 
-/** Attaches a connection to the session that is starting in this asynchronous context, if there is one. */
+/** Attaches a connection to the session of this asynchronous context, unless a handler has borrowed it. */
 export function noteBorrowed(pool: Pool, borrowed: PoolClient): void {
   const [session, client] = [current.getStore(), borrowed as PoolClient & Client];
   // pg-native has no socket.
-  if (!session || session.hasBegun || !client.connection?.stream) return;
+  if (!session || session.isInWork || !client.connection?.stream) return;
   const { release } = client;
   session.attach({
     client,

@@ -106,6 +106,9 @@ export async function consume<T>(
       const finish = (jobs: Delivery[]) => {
         const done = scheduler.giveBack(jobs);
         subscription.acknowledge(done.map((job) => job.delivery));
+        // A parked message would be parked again if it were redelivered.
+        if (done.some(({ result }) => result.kind === 'parked' || result.kind === 'stopped'))
+          subscription.flush();
         if (done.length > 0) failures = 0;
       };
       // Closing the channel lets a standby take over while this process waits for its database connection.

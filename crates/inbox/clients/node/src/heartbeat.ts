@@ -1,4 +1,4 @@
-/** The statement by which a process shows that it is alive, and learns what the server is doing for it. */
+/** The statements by which a process shows that it is alive, and learns what the server is doing for it. */
 
 import { fetch } from './database';
 import type { Fallbacks } from './fallbacks';
@@ -12,6 +12,8 @@ export type Activity = 'working' | 'waiting' | 'hidden';
 
 /** Limits the list during a long outage. postrider.inbox_heartbeat finds the others if they block anything. */
 const ABANDONED_MAX = 1000;
+
+const SET_ROLE = "select set_config('role', $1::text, true)";
 
 export class Heartbeat {
   /** The numbers of transactions that were given up, and may still hold locks on the server. */
@@ -38,7 +40,12 @@ export class Heartbeat {
       let answer = '';
       await transact(async (_, sql, own) => {
         const live = (sessions.length > 0 ? sessions : [own]).map(({ number }) => number);
-        answer = await fetch(sql, [query(live, abandoned, findFrozen)], setup(own, this.timeoutMs, 'call'));
+        const found = await fetch(sql, [announce(live, findFrozen)], setup(own, this.timeoutMs, 'call'));
+        const [role, frozen]: [string, number[]] = JSON.parse(found);
+        // After SET ROLE, only the login's own role can see and terminate its other sessions.
+        if (role !== 'none') await fetch(sql, [SET_ROLE, ['none']]);
+        answer = await fetch(sql, [examine(live, abandoned, frozen)]);
+        if (role !== 'none') await fetch(sql, [SET_ROLE, [role]]);
       });
       return answer;
     };
@@ -50,19 +57,23 @@ export class Heartbeat {
   }
 }
 
+/** Selects the current role, and the backends of frozen processes. */
+function announce(live: number[], findFrozen: boolean): string {
+  const frozen = `array(select postrider.inbox_heartbeat(process) from unnest('{${live}}'::integer[]) as process)`;
+  return `select json_build_array(current_setting('role'), ${findFrozen ? frozen : "'{}'::integer[]"})::text`;
+}
+
 /** A commit that waits for a synchronous standby is never terminated, because it would become visible unreplicated. */
-function query(live: number[], abandoned: number[], findFrozen: boolean): string {
+function examine(live: number[], abandoned: number[], frozen: number[]): string {
   const ours = `'{${live}}'::integer[]`;
-  const frozen = `select postrider.inbox_heartbeat(process) from unnest(${ours}) as process`;
   return `with held as materialized (
       select l.objid::integer as number, pid, a.usename, a.state, coalesce(a.wait_event, '') as wait_event
       from pg_locks l left join pg_stat_activity a using (pid)
       where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2
         and l.database = (select oid from pg_database where datname = current_database()))
     select json_build_object(
-      'frozen', (select count(pg_terminate_backend(pid)) from (
-        ${findFrozen ? frozen : 'select 0 where false'}
-        except select pid from held where number = any (${ours}) or wait_event = 'SyncRep') as frozen (pid)),
+      'frozen', (select count(pg_terminate_backend(pid)) from held
+        where pid = any ('{${frozen}}'::integer[]) and number <> all (${ours}) and wait_event <> 'SyncRep'),
       'abandoned', (select count(pg_terminate_backend(pid)) from held
         where number = any ('{${abandoned}}'::integer[]) and pg_has_role(usename, 'usage') and wait_event <> 'SyncRep'),
       'activities', (select json_object_agg(number, case

@@ -29,6 +29,8 @@ export class Session {
   phase: 'starting' | 'connecting' | 'library' | 'handler' = 'starting';
   /** Stays undefined with a driver other than pg. */
   connection?: Connection;
+  /** Outside the work, a `Database` may take another connection to repeat the transaction. */
+  isInWork = false;
   ageMs = 0;
   /** The time since the last sign of life. */
   silentMs = 0;
@@ -63,8 +65,10 @@ export class Session {
   get awaitsAnswer(): boolean {
     if (!this.connection) return this.probing !== undefined;
     const { readyForQuery, _activeQuery: query } = Object(this.connection.client);
-    // pg-cursor and pg-query-stream keep their query open while the handler works on the rows.
-    return readyForQuery === false && (query?.cursor ?? query)?.state !== 'idle';
+    // A cursor, a stream of rows or a COPY keeps its query open while it waits for the handler.
+    const awaitsInput = query?.writable && this.connection.client.connection.stream.writableLength === 0;
+    const awaitsReader = (query?.cursor ?? query)?.state === 'idle' || query?.readableLength > 0;
+    return readyForQuery === false && !awaitsInput && !awaitsReader;
   }
 
   attach(connection: Connection): void {
@@ -75,6 +79,7 @@ export class Session {
 
   begin(sql: Queryable): void {
     this.sql = sql;
+    this.isInWork = true;
     this.enter('library');
   }
 

@@ -94,7 +94,11 @@ export class Watchdog<T> {
     try {
       await source(async (transaction, sql) => {
         session.begin(sql);
-        await work(transaction, sql, session);
+        try {
+          await work(transaction, sql, session);
+        } finally {
+          session.isInWork = false;
+        }
       }, session);
     } catch (error) {
       if (!session.failure) this.cleanUp(session, error);
@@ -117,10 +121,11 @@ export class Watchdog<T> {
   private tick(): void {
     for (const session of this.sessions) session.tick(TICK_MS);
     const handlers = [...this.sessions].filter(({ phase }) => phase === 'handler');
-    const isWorking = !this.outage && handlers.some(({ isOverdue }) => !isOverdue);
+    const working = this.outage ? [] : handlers.filter(({ isOverdue }) => !isOverdue);
     for (const session of this.sessions) {
-      // In a small pool, a transaction has to wait until a handler returns its connection.
-      if (isWorking && session.phase === 'starting' && !this.heartbeats.has(session)) session.alive();
+      // In a small pool, a transaction has to wait until the handler of an earlier one returns its connection.
+      const isQueued = session.phase === 'starting' && working.some(({ ageMs }) => ageMs >= session.ageMs);
+      if (isQueued && !this.heartbeats.has(session)) session.alive();
       if (!session.isOverdue) continue;
       if (session.phase !== 'handler' || session.misses >= 2 || this.signal?.aborted) this.end(session);
     }

@@ -34,6 +34,17 @@ const transactions = (connect) => async (work) => {
 const SOURCES = {
   'own pool': () => ({ databaseUrl }),
   'pg pool': (pool) => ({ database: transactions(() => pool.connect()) }),
+  'pg pool with SET ROLE': (pool) => ({
+    database: transactions(async () => {
+      const client = await pool.connect();
+      await client.query('set role postrider_consumer');
+      return client;
+    }),
+  }),
+  'pg pool that repeats': (pool) => {
+    const once = transactions(() => pool.connect());
+    return { database: (work) => once(work).catch(() => once(work)) };
+  },
   // The library does not see a connection that is passed to a callback.
   'other driver': (pool) => ({
     database: transactions(() => new Promise((resolve) => pool.connect((_, client) => resolve(client)))),
@@ -72,6 +83,7 @@ describe('deadlines', { concurrency: true }, () => {
   for (const [source, max] of [
     ['own pool', 3],
     ['pg pool', 1],
+    ['pg pool with SET ROLE', 3],
     ['other driver', 3],
   ]) {
     for (const place of ['a statement of the handler', 'the commit']) {
@@ -103,6 +115,15 @@ describe('deadlines', { concurrency: true }, () => {
       await assert.rejects(processor.process(message, handler), /division by zero/);
     });
   }
+
+  scenario('a repeated transaction is watched too', 'pg pool that repeats', 3, async (processor) => {
+    let calls = 0;
+    await processor.process(message, async (_, client) => {
+      if (++calls === 1) throw new Error('conflict');
+      if (calls === 2) silence(client);
+    });
+    assert.equal(calls, 3);
+  });
 
   scenario('dead idle connections cost one deadline together', 'pg pool', 4, async (processor, pool) => {
     for (const client of await Promise.all(Array.from({ length: 4 }, () => pool.connect()))) {
