@@ -81,8 +81,8 @@ pub use status::{Health, NotReady, Status};
 use crate::inbox::Inbox;
 use connections::Connections;
 use deferred::Dispatcher;
+use driver::Driver;
 use driver::postgres::PostgresDriver;
-use driver::{Driver, PROMPT};
 use fallbacks::Fallbacks;
 use liveness::Liveness;
 use partitions::Partitions;
@@ -99,6 +99,9 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 
 /// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// A shorter `database_timeout` could pass between two heartbeats.
+const SHORTEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reaching the hold limit causes a reconnect, so a shorter limit would be a busy loop.
 const SHORTEST_HOLD: Duration = Duration::from_secs(1);
@@ -379,7 +382,7 @@ impl<C, H> Consumer<C, H> {
     /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
     #[must_use]
     pub fn database_timeout(mut self, timeout: Duration) -> Self {
-        self.unshared().connections.timeout = timeout.clamp(PROMPT, LONGEST);
+        self.unshared().connections.timeout = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
         self
     }
 

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::REQUEST_TIMEOUT;
-use super::driver::{Driver, PROMPT, RawConnection};
+use super::driver::{Driver, RawConnection};
 use super::errors::{BoxError, Panic, Unanswered};
 use super::status::{Health, Problem};
 
@@ -106,7 +106,8 @@ impl Connections {
             return;
         }
         state.pool_profile = Some(profile);
-        state.releases.spawn(async { timeout(PROMPT, raw.release()).await.is_err().then(Instant::now) });
+        let limit = self.timeout;
+        state.releases.spawn(async move { timeout(limit, raw.release()).await.is_err().then(Instant::now) });
         while let Some(death) = state.releases.try_join_next() {
             state.last_death = state.last_death.max(death.unwrap_or_default());
         }

@@ -17,9 +17,6 @@ use super::event::Event;
 use super::handle::{Gap, GapAnswer, HandleError};
 use crate::inbox::Parameters;
 
-/// The deadline of a request that never waits on the server, such as BEGIN or a ping.
-pub(super) const PROMPT: Duration = Duration::from_secs(5);
-
 pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
 
 /// The application's connections and its handler.
@@ -76,7 +73,7 @@ pub(super) trait RawTransaction: Send {
     /// Calls the handler.
     fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>>;
 
-    /// Whether the server receives a request more often than [`PROMPT`] while the handler runs.
+    /// Whether the server receives a request every few seconds while the handler runs.
     fn pings(&self) -> bool;
 }
 

@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 use super::Shared;
 use super::driver::Pool;
 use super::errors::{BoxError, Unanswered, describe, is_disconnect};
-use super::loan::{Loan, backends_of_loans};
+use super::loan::{Loan, backends_of_loans, terminate};
 use super::watch::{Activity, Watch};
 use crate::inbox::Parameters;
 
@@ -31,7 +31,13 @@ impl Shared {
             biased;
             result = attempt => Ok(result),
             error = self.beat_until_dead(watch) => {
-                self.connections.on_dead(&*error);
+                // A death that was inferred from others is no new evidence. Two slow handlers would otherwise keep
+                // cancelling each other.
+                if error.is::<Unanswered>() && !watch.progress().pings {
+                    self.connections.report(&*error);
+                } else {
+                    self.connections.on_dead(&*error);
+                }
                 Err(error)
             }
         }
@@ -93,19 +99,21 @@ impl Shared {
             (&vec![watched], Type::INT4_ARRAY),
             (&backend, Type::INT4),
         ];
-        Ok(match loan.call(&call, parameters).await?.try_get("idle")? {
+        Ok(match loan.call_as_login(&call, parameters).await?.try_get("idle")? {
             Some(seconds) => Duration::try_from_secs_f64(seconds).map_or(Activity::Active, Activity::Idle),
             None => Activity::Gone,
         })
     }
 
     pub(super) async fn heartbeat(&self, loan: &mut Loan<'_>) -> Result<(), BoxError> {
-        // Ending a commit that waits for a synchronous standby would make it visible too early.
-        let call = "select count(pg_terminate_backend(pid)) from postrider.inbox_heartbeat($1) as pid
-            where pid not in (select a.pid from pg_catalog.pg_stat_activity a where a.wait_event = 'SyncRep')";
+        let call = "select array(select postrider.inbox_heartbeat($1)) as frozen";
         let row =
             self.fallbacks.optional(loan.call(call, &[(&self.connections.process, Type::INT4)]).await)?;
-        if let Some(sessions @ 1..) = row.map(|row| row.try_get::<i64>("count")).transpose()? {
+        let frozen: Vec<i32> = row.map(|row| row.try_get("frozen")).transpose()?.unwrap_or_default();
+        if !frozen.is_empty() {
+            let ended =
+                loan.call_as_login(&terminate("select unnest($1)"), &[(&frozen, Type::INT4_ARRAY)]).await?;
+            let sessions: i64 = ended.try_get("count")?;
             tracing::warn!(sessions, "terminated the database sessions of a frozen consumer");
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio_postgres::types::Type;
 
 use super::connections::{Connections, Profile};
-use super::driver::{PROMPT, RawConnection, Row};
+use super::driver::{RawConnection, Row};
 use super::errors::{BoxError, describe, is_disconnect, is_read_only};
 use super::fallbacks::Fallbacks;
 use super::transaction::{GUARD, Transaction, Usage};
@@ -45,13 +45,23 @@ pub(super) fn backends_of_loans() -> String {
     )
 }
 
+/// Returns a statement that ends and counts the sessions that the query `backends` selects.
+///
+/// A commit is left alone. If it waits for a synchronous standby, ending it would make it visible, and the message
+/// would be acknowledged as a duplicate although a failover could still lose it.
+pub(super) fn terminate(backends: &str) -> String {
+    format!(
+        "select count(pg_terminate_backend(pid)) from pg_catalog.pg_stat_activity where pid in ({backends})
+            and wait_event is distinct from 'SyncRep'
+            and not (state = 'active' and query ~ '^(close postrider_guard; )?commit')"
+    )
+}
+
 /// Dropping a loan releases its connection, or closes it if it has failed or is inside a transaction.
 pub(super) struct Loan<'a> {
     /// This is `None` only in the destructor.
     raw: Option<Box<dyn RawConnection>>,
     profile: Arc<Profile>,
-    /// Whether the connection has not been idle before.
-    is_new: bool,
     /// The loans whose sessions this one has yet to end.
     abandoned: Vec<i32>,
     usage: Usage<'a>,
@@ -60,14 +70,14 @@ pub(super) struct Loan<'a> {
 impl Connections {
     pub(super) async fn borrow(&self) -> Result<Loan<'_>, BoxError> {
         let (raw, profile) = self.lend().await?;
+        let is_new = profile.is_none();
         let mut loan = Loan {
             raw: Some(raw),
-            is_new: profile.is_none(),
             profile: profile.unwrap_or_default(),
             abandoned: self.take_abandoned(),
             usage: Usage::new(self),
         };
-        if loan.is_new {
+        if is_new {
             loan.profile = Arc::new(loan.detect_profile().await?);
         }
         if !loan.abandoned.is_empty() {
@@ -89,7 +99,26 @@ impl Loan<'_> {
 
     /// Runs a statement that returns one row, in a READ COMMITTED transaction of its own.
     pub(super) async fn call(&mut self, call: &str, parameters: &Parameters<'_>) -> Result<Row, BoxError> {
-        let mut transaction = self.begin(true, SHORT_CALL).await?;
+        self.call_after(SHORT_CALL, call, parameters).await
+    }
+
+    /// Like [`Self::call`], with the privileges of the login. After SET ROLE, a session can neither examine nor end
+    /// the login's other sessions.
+    pub(super) async fn call_as_login(
+        &mut self,
+        call: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Row, BoxError> {
+        self.call_after(&format!("{SHORT_CALL}; set local role none"), call, parameters).await
+    }
+
+    async fn call_after(
+        &mut self,
+        setup: &str,
+        call: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Row, BoxError> {
+        let mut transaction = self.begin(true, setup).await?;
         match transaction.query_one(call, parameters).await {
             Ok(row) => transaction.commit().await.map(|()| row),
             Err(error) => Err(transaction.fail(error).await),
@@ -112,9 +141,7 @@ impl Loan<'_> {
         );
         *usage.watch.progress() = Progress::default();
         usage.set_open(true);
-        // A connection that has died while it was idle must be found quickly. A new one can be queued by a pooler.
-        let limit = if self.is_new { usage.connections.timeout } else { PROMPT };
-        match usage.within(limit, raw.begin(read_committed, setup)).await {
+        match usage.wait(raw.begin(read_committed, setup)).await {
             Ok(raw) => Ok(Transaction::new(raw, usage)),
             Err(error) => {
                 if is_read_only(&*error) {
@@ -143,18 +170,10 @@ impl Loan<'_> {
     }
 
     /// A session whose client was cut off keeps its locks, and would block the next attempt at its message.
-    ///
-    /// A commit is left alone. If it waits for a synchronous standby, ending it would make it visible, and the message
-    /// would be acknowledged as a duplicate although a failover could still lose it.
     async fn end_abandoned_sessions(&mut self) -> Result<(), BoxError> {
-        let call = format!(
-            "select count(pg_terminate_backend(pid)) from pg_catalog.pg_stat_activity where pid in ({})
-                and wait_event is distinct from 'SyncRep'
-                and not (state = 'active' and query ~ '^(close postrider_guard; )?commit')",
-            backends_of_loans()
-        );
+        let call = terminate(&backends_of_loans());
         let (process, loans) = (self.usage.connections.process, self.abandoned.clone());
-        match self.call(&call, &[(&process, Type::INT4), (&loans, Type::INT4_ARRAY)]).await {
+        match self.call_as_login(&call, &[(&process, Type::INT4), (&loans, Type::INT4_ARRAY)]).await {
             Ok(_) => {}
             Err(error) if self.usage.is_open() => return Err(error),
             Err(error) => tracing::warn!("cannot end abandoned database sessions: {}", describe(&*error)),

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
@@ -59,7 +58,8 @@ impl<'a> Usage<'a> {
     }
 
     /// Waits for an answer. The time starts again whenever a heartbeat sees the server working on the request.
-    pub(super) async fn within<T>(&self, limit: Duration, mut answer: Answer<'_, T>) -> Result<T, BoxError> {
+    pub(super) async fn wait<T>(&self, mut answer: Answer<'_, T>) -> Result<T, BoxError> {
+        let limit = self.connections.timeout;
         let mut since = Some(Instant::now());
         while let Some(start) = since {
             if let Ok(result) = timeout_at(start + limit, &mut answer).await {
@@ -69,10 +69,6 @@ impl<'a> Usage<'a> {
         }
         self.connections.on_dead(&Unanswered(limit));
         Err(Unanswered(limit).into())
-    }
-
-    async fn wait<T>(&self, answer: Answer<'_, T>) -> Result<T, BoxError> {
-        self.within(self.connections.timeout, answer).await
     }
 }
 

@@ -16,9 +16,9 @@ use crate::consumer::step::{Cause, Failure};
 use crate::error::Error;
 use crate::inbox::{Parameters, storable_texts};
 
-/// The setting tells the function that this library understands the result `hold`.
+/// The setting allows the result `hold`.
 const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(secs => $5), $6, $7, $8,
-    aggregate => $9, seq => $10) from set_config('postrider.may_hold', 'on', true)";
+    aggregate => $9, seq => $10) from set_config('postrider.may_hold', $11, true)";
 
 const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)";
 
@@ -65,6 +65,8 @@ impl Shared {
         let reason = cause
             .filter(|cause| !(self.inbox.start_at_one && *cause == Cause::BadProperty))
             .map(Cause::reason);
+        // A defective message never reaches a claim, so it would be held again and again.
+        let may_hold = if failure.is_none() { "on" } else { "off" };
         let mut fallbacks = [(id, aggregate, &ascii), (None, None, &ascii)].into_iter();
         let mut texts = (id, aggregate, &error);
         loop {
@@ -79,6 +81,7 @@ impl Shared {
                 (&self.settings.queue, Type::TEXT),
                 (&texts.1, Type::TEXT),
                 (&claim.seq, Type::INT8),
+                (&may_hold, Type::TEXT),
             ];
             match loan.call(DEFER, parameters).await {
                 Ok(row) => return row.try_get("inbox_defer"),

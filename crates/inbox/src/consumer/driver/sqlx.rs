@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tokio_postgres::types::{FromSql, Type};
 use tracing::Span;
 
-use super::{Answer, Driver, PROMPT, Pool, RawConnection, RawTransaction, Row};
+use super::{Answer, Driver, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::broker_url::connect_any;
 use crate::consumer::errors::{BoxError, Summary, Unanswered};
 use crate::consumer::event::Event;
@@ -33,7 +33,6 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
     fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>> {
         Box::pin(async move {
             // The pool pings an idle connection before it lends it, and closes it if that wait is cancelled.
-            let limit = if self.pool.num_idle() > 0 { PROMPT } else { limit };
             let acquired = timeout(limit, self.pool.acquire()).await;
             let pooled = match acquired {
                 Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) if self.pool.is_exhausted() => {

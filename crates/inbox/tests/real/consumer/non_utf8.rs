@@ -1,11 +1,14 @@
 //! Messages with non-UTF-8 properties are parked or stopped, with the original bytes in a header.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use postrider_inbox::Inbox;
+use postrider_inbox::consumer::Consumer;
 use testenv::languages;
 
-use super::fixture::{TestEnv, TestHandler};
+use super::fixture::{Running, TestEnv, TestHandler};
 
 /// Publishes four invalid messages between two valid ones, with pika, which allows arbitrary bytes.
 /// The headers are in sorted order, because RabbitMQ 4 reorders them.
@@ -22,7 +25,7 @@ with pika.BlockingConnection(pika.URLParameters(url)) as connection:
         channel.basic_publish(exchange, routing_key, body, properties, mandatory=True)
     send(b'good', message_id='E-1')
     send(b'id \\xff', message_id=b'E-\\xff')
-    send(b'type', message_id='E-2', type=b'\\xe9t\\xe9', headers={'aggregate_id': b'\\xff'})
+    send(b'type', message_id='E-2', type=b'\\xe9t\\xe9', headers={'aggregate_id': b'\\xff', 'aggregate_type': 'order'})
     send(b'name', message_id='E-3', headers={'deep': {b'\\xfe': [1]}, b'n\\xff': 'one'})
     send(b'route', message_id='E-4', routing_key=b'key.\\xff')
     send(b'good', message_id='E-5')
@@ -38,6 +41,16 @@ fn publish(env: &TestEnv) -> Result<()> {
 
 mod extended {
     use super::*;
+
+    #[tokio::test]
+    async fn non_utf8_messages_are_stopped_with_start_at_one() -> Result<()> {
+        let env = TestEnv::without_parking("bytes from one").await?;
+        publish(&env)?;
+        let inbox = Inbox::new("worker").start_at_one();
+        let consumer = Consumer::new(env.settings.clone(), inbox, env.urls.clone(), TestHandler::default());
+        let _running = Running::start(consumer.retry_for(Duration::MAX));
+        env.wait_number("select count(*) from postrider.inbox_deferred where state = 'stopped'", 4).await
+    }
 
     #[tokio::test]
     async fn non_utf8_messages_stay_stopped_when_they_are_retried() -> Result<()> {

@@ -26,7 +26,8 @@ impl HandleSqlx for Handler {
             .await?;
         match event.event_type.as_str() {
             "good" => {}
-            "slow" => tokio::time::sleep(TIMEOUT + Duration::from_secs(1)).await,
+            // Two heartbeats follow the timeout.
+            "slow" => tokio::time::sleep(TIMEOUT + Duration::from_secs(7)).await,
             "leak" => std::mem::forget(transaction.begin().await?),
             "unique" => {
                 let inserted = transaction.execute("insert into once values ('taken')").await;
@@ -85,4 +86,17 @@ async fn a_pool_of_silent_connections_is_replaced() -> Result<()> {
         recovers_from_silence(&env, &link, running, lingers).await
     };
     tokio::try_join!(check(false), check(true)).map(drop)
+}
+
+#[tokio::test]
+async fn slow_handlers_finish_after_one_has_lost_its_session() -> Result<()> {
+    let env = TestEnv::new("pool slow pair").await?;
+    let pool = PgPool::connect(&env.urls.database).await?;
+    env.publish(vec![message("E-1", "slow"), message("E-2", "slow")]).await?;
+    let _running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
+    let handlers =
+        "from pg_stat_activity where datname = current_database() and query like 'insert into handled%'";
+    env.wait_number(&format!("select count(*) {handlers}"), 2).await?;
+    env.sql.batch_execute(&format!("select pg_terminate_backend(min(pid)) {handlers}")).await?;
+    env.wait_number("select count(*) from handled", 2).await
 }

@@ -42,7 +42,10 @@ async fn a_silent_connection_is_told_from_a_slow_handler() -> Result<()> {
     let silent = async |lingers| {
         let env = TestEnv::new("loop silence").await?;
         let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
-        let urls = Urls { database: link.through(&env.urls.database), ..env.urls.clone() };
+        // This role cannot see what the login's sessions are doing.
+        env.sql.batch_execute("grant all on handled to postrider_consumer").await?;
+        let database = format!("{}?options=-crole%3Dpostrider_consumer", link.through(&env.urls.database));
+        let urls = Urls { database, ..env.urls.clone() };
         recovers_from_silence(&env, &link, start(&env, urls, TestHandler::default()), lingers).await
     };
     let slow = async {
@@ -54,4 +57,20 @@ async fn a_silent_connection_is_told_from_a_slow_handler() -> Result<()> {
         env.wait_number("select coalesce(max(ordinal), 0) from handled", 1).await
     };
     tokio::try_join!(silent(false), silent(true), slow).map(drop)
+}
+
+/// A busy pooler can queue any request, including BEGIN.
+#[tokio::test]
+async fn a_late_answer_within_the_timeout_is_no_outage() -> Result<()> {
+    let env = TestEnv::new("loop queued").await?;
+    let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+    let urls = Urls { database: link.through(&env.urls.database), ..env.urls.clone() };
+    let running = env.run_as(Inbox::new("worker"), urls, TestHandler::default());
+    running.wait_status(None).await?;
+    link.stall();
+    env.publish(vec![message("E-1", "good")]).await?;
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert_eq!(running.health.status().reason(), None);
+    link.resume();
+    env.wait_number("select count(*) from handled", 1).await
 }
