@@ -132,7 +132,13 @@ func TestAHandlersContextOutlastsItsTransaction(t *testing.T) {
 		return nil
 	}))
 	equal(t, kept.Err(), nil)
+	done := kept.Done()
 	stop()
+	select {
+	case <-done:
+	case <-time.After(time.Minute):
+		t.Error("a waiting task is not woken")
+	}
 	equal(t, kept.Err(), context.Canceled)
 }
 

@@ -153,6 +153,10 @@ func TestDeadlines(t *testing.T) {
 	start("a slow commit", "pgx orm", func(t *testing.T, s *subject) {
 		checkUninterrupted(t, s, func(run execute) error { return run(slowCommit(10)) })
 	})
+	start("a slow commit without room for heartbeats", "sql", func(t *testing.T, s *subject) {
+		s.pool.SetMaxOpenConns(1)
+		checkUninterrupted(t, s, func(run execute) error { return run(slowCommit(10)) })
+	})
 	start("dead idle connections", "orm", func(t *testing.T, s *subject) {
 		var idle [15]*sql.Conn // One deadline for each would exceed the time limit.
 		s.pool.SetMaxIdleConns(len(idle))

@@ -15,7 +15,7 @@ const heartbeatInterval = 3 * time.Second
 const ownSessions = `with held as materialized (select * from pg_locks where locktype = 'advisory'),
 	sessions as (
 		select pid, (own.classid::bigint << 32) | own.objid::bigint as key,
-			coalesce(a.state not like 'idle%', true) and a.wait_event is distinct from 'ClientWrite' as working
+			coalesce(a.state not like 'idle%', true) and a.wait_event_type is distinct from 'Client' as working
 		from held own join held process using (pid) left join pg_stat_activity a using (pid)
 		where own.objsubid = 1 and own.classid = process.objid and pid <> pg_backend_pid()
 			and process.objsubid = 2 and process.classid = 1886352244 and process.objid::bigint = $1::bigint) `

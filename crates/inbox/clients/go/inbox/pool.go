@@ -152,7 +152,11 @@ func (c *pooled) exec(ctx context.Context, text string, arguments ...any) error 
 }
 
 func (c *pooled) finish(ctx context.Context, text string) error {
-	return c.exec(ctx, text+"; commit")
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	// The watchdog closes the socket if need be, so pgx need not start a goroutine to watch the context.
+	return c.exec(context.Background(), text+"; commit")
 }
 
 // fetch sends the query in one round trip. If there is a setup, that includes BEGIN and the setup.

@@ -21,6 +21,7 @@ var errShared = errors.New("the Database function has passed one transaction to 
 type watchdog struct {
 	*calls
 	problems *problems
+	signals  signals
 
 	mutex      sync.Mutex
 	open       map[int64]*watched
@@ -47,6 +48,10 @@ func supervise[T any](ctx context.Context, w *watchdog, database transactor[T], 
 			return errShared
 		}
 		defer w.detach(s)
+		if supplied, isSQL := s.(*sqlSession); isSQL && supplied.inner == nil {
+			w.fallbacks.warnOnce("a connection that dies during a handler's statement may go unnoticed: " +
+				"the Database function should pass the library a *sql.Tx, or a struct that embeds one")
+		}
 		err := work(argument, t)
 		t.enter(phaseLibrary) // The commit or the rollback follows.
 		t.committing.Store(err == nil && t.Err() == nil)
@@ -73,7 +78,7 @@ type probe struct {
 func (w *watchdog) add(ctx context.Context) *watched {
 	p, isProbe := ctx.(probe)
 	t := &watched{parent: ctx, limit: w.deadline(), isProbe: isProbe}
-	t.Context, t.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
+	t.signal = w.signals.take(ctx)
 	if isProbe {
 		t.limit = p.limit
 	}
@@ -102,6 +107,8 @@ func (w *watchdog) remove(t *watched) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	delete(w.open, t.key)
+	t.ended.Store(true)
+	w.signals.giveBack(t.parent, t.signal)
 }
 
 // attach gives a transaction its session, unless another one is using that.
@@ -139,12 +146,12 @@ func (w *watchdog) examineAll(now time.Time) (more bool) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	var slow, overdue, stuck bool
-	failure := w.heartbeats.lastingFailure(now, w.deadline())
+	failure := w.heartbeats.lastingFailure(now, w.deadline()+heartbeatInterval)
 	for _, t := range w.open {
 		if now.Sub(t.started) < slowAfter {
 			continue
 		}
-		c := t.examine(now, failure != nil)
+		c := t.examine(now, w.heartbeats.failures >= 2)
 		if p, _ := t.parent.(probe); c == conditionDead && !p.isSweep {
 			w.startSweep()
 		}

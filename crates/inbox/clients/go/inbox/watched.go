@@ -12,9 +12,9 @@ import (
 // handlers. The context ends with its parent or at an interruption, but not at the commit, because a handler may
 // have passed it to a task that is still running then.
 type watched struct {
-	context.Context
+	signal
 	parent context.Context
-	cancel context.CancelCauseFunc
+	ended  atomic.Bool // The signal may now belong to another transaction.
 
 	key     int64 // Of an advisory lock, by which a heartbeat finds the session.
 	started time.Time
@@ -37,6 +37,7 @@ type phase int
 
 const (
 	phaseLibrary    phase = iota // The library waits for a connection or for one of its statements.
+	phaseCommit                  // The library waits for a commit.
 	phaseHandler                 // A handler runs, which has no time limit.
 	phaseConnecting              // The library's pool connects, with a time limit for each host.
 )
@@ -67,7 +68,10 @@ func (t *watched) Value(key any) any {
 	if key == (watchedKey{}) {
 		return t
 	}
-	return t.Context.Value(key)
+	if value := t.Context.Value(key); value != nil {
+		return value
+	}
+	return t.parent.Value(key)
 }
 
 func (t *watched) Deadline() (time.Time, bool) { return t.parent.Deadline() }
@@ -79,7 +83,9 @@ func (t *watched) Done() <-chan struct{} {
 
 func (t *watched) Err() error {
 	if err := t.parent.Err(); err != nil && !t.committing.Load() {
-		t.cancel(context.Cause(t.parent))
+		if !t.ended.Load() {
+			t.cancel(context.Cause(t.parent))
+		}
 		return err
 	}
 	return t.Context.Err()
@@ -161,7 +167,11 @@ func (t *watched) examine(now time.Time, heartbeatsFail bool) condition {
 		}
 		t.wait.blocked = blocked
 	}
-	c := t.wait.judge(t.phase, now, t.limit, heartbeatsFail)
+	p := t.phase
+	if t.committing.Load() && !t.isProbe {
+		p = phaseCommit
+	}
+	c := t.wait.judge(p, now, t.limit, heartbeatsFail)
 	if c != conditionDead && t.committing.Load() && t.parent.Err() != nil && now.Sub(t.wait.since) > interruptionGrace {
 		return conditionStuck // A shutdown leaves the commit behind.
 	}
@@ -179,8 +189,17 @@ func (t *watched) examine(now time.Time, heartbeatsFail bool) condition {
 func (w wait) judge(p phase, now time.Time, limit time.Duration, heartbeatsFail bool) condition {
 	late := now.Sub(w.since) > limit
 	switch p {
+	case phaseCommit:
+		// It may be waiting for a synchronous standby, so it is interrupted only if heartbeats show that it is not.
+		switch {
+		case late && w.idle >= 2:
+			return conditionDead
+		case late && heartbeatsFail:
+			return conditionStuck
+		case late:
+			return conditionOverdue
+		}
 	case phaseLibrary:
-		// Cancelling a commit that waits for a synchronous standby would make it visible before it is replicated.
 		if late && w.idle < 2 && now.Sub(w.working) < 3*heartbeatInterval {
 			return conditionOverdue
 		} else if late {
