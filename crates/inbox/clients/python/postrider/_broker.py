@@ -127,8 +127,8 @@ class Subscription:
         with self._lock:
             for job in jobs:
                 self._acknowledgements.settle(job.delivery.method.delivery_tag, now)
-        # If the next handler ended the process, these would be parked twice or use up another delivery.
-        is_urgent = any(job.message.redelivered or job.result.kind == "parked" for job in jobs)
+        # If the next handler ended the process, these would be set aside twice or use up another delivery.
+        is_urgent = any(job.message.redelivered or job.result.kind in ("parked", "stopped") for job in jobs)
         if is_urgent or self._acknowledgements.due <= now:
             self.flush()
 

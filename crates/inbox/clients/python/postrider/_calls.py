@@ -21,15 +21,22 @@ class Calls:
         self._idle_timeout = runtime.idle_timeout
 
     async def call(
-        self, statement: _sql.Statement, *alternatives: _sql.Statement, is_heartbeat: bool = False
+        self,
+        statement: _sql.Statement,
+        *alternatives: _sql.Statement,
+        is_heartbeat: bool = False,
+        as_login: bool = False,
     ) -> Any:
         """Runs a statement in its own transaction.
 
-        The alternatives are tried in turn if the database's encoding lacks a character.
+        The alternatives are tried in turn if the database's encoding lacks a character. `as_login` leaves a
+        role that the application has assumed, which can neither see nor end the sessions of its login.
         """
         try:
             async with self.watchdog.transaction(is_heartbeat) as watch:
                 setup = _sql.setup(self.limits, watch.number, True, self._idle_timeout)
+                if as_login:
+                    setup.append("set local role none")
                 return await watch.fetch(*statement, setup)
         except Exception as error:
             if not (alternatives and _sql.is_unrepresentable(error)):

@@ -28,7 +28,8 @@ _TERMINATE = (
     "select count(pg_terminate_backend(pid)) from pg_stat_activity"
     " where datname = current_database() and wait_event is distinct from 'SyncRep'"
 )
-_BEAT = f"{_TERMINATE} and pid = any (array(select postrider.inbox_heartbeat(number::int) from {_NUMBERS}))"
+_BEAT = f"select json_agg(pid)::text from {_NUMBERS}, postrider.inbox_heartbeat(number::int) as pid"
+_END_FROZEN = f"{_TERMINATE} and pid in (select number::int from {_NUMBERS})"
 _END_ABANDONED = (
     f"{_TERMINATE} and usename = session_user"
     f" and pid in ({_LOCKS} and objid::text in (select number from {_NUMBERS}))"
@@ -81,7 +82,8 @@ class Heartbeats:
 
     async def _beat(self, numbers: list[int]) -> None:
         with self._calls.fallbacks.optional("inbox_heartbeat"):
-            if numbers and (ended := await self._call(_BEAT, numbers)):
+            frozen = await self._call(_BEAT, numbers, as_login=False) if numbers else None
+            if frozen and (ended := await self._call(_END_FROZEN, json.loads(str(frozen)))):
                 log.warning("terminated %s database sessions of a frozen consumer", ended)
 
     async def _end_abandoned(self) -> None:
@@ -124,8 +126,9 @@ class Heartbeats:
         if watch.strikes >= 2:
             self._calls.watchdog.expire(watch)
 
-    async def _call(self, query: str, argument: object) -> object:
-        return await self._calls.call((_sql.Inline(query), [json.dumps(argument)]), is_heartbeat=True)
+    async def _call(self, query: str, argument: object, as_login: bool = True) -> object:
+        statement = _sql.Inline(query), [json.dumps(argument)]
+        return await self._calls.call(statement, is_heartbeat=True, as_login=as_login)
 
 
 def _is_pool_exhausted(error: Exception) -> bool:

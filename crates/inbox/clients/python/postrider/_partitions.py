@@ -54,8 +54,8 @@ class Partitions:
             exists = _exists(connection, name)
             if exists is None:
                 self._warn_once(
-                    "the number of partitions cannot be checked: give the user the configure permission"
-                    f" on {self._queue}.0 to {self._queue}.{count}"
+                    "the number of partitions cannot be checked: give the user the read permission"
+                    f" on {self._queue}.0 to {self._queue}.{count} (configure on RabbitMQ 4.2.6 and 4.3.0)"
                 )
             elif exists != (number < count):
                 problem = "exists too" if exists else "does not exist"

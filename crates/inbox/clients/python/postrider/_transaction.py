@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from psycopg import AsyncConnection, Connection
+
 from . import _sql
 from ._job import Job
 from ._model import Inbox, Message, PoisonError, asks_to_exit, detached
@@ -73,6 +75,9 @@ async def handle_all(
                 message = detached(job.message) if in_order else job.message
                 with reporter.handling(message):
                     async with watch.transaction.for_handler() as argument:
+                        # An application's own adapter cannot name its connection in any other way.
+                        if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
+                            watch.driver = argument
                         await handler(message, argument)
                 in_handler = False
         watch.is_committing = True

@@ -52,6 +52,8 @@ class Watchdog:
         self._open: set[Watch] = set()
         #: Numbers are used again, because they are part of statements that an ORM caches.
         self._free_numbers: list[int] = []
+        #: Connecting has passed a deadline. A short one would never let a driver try a URL's second host.
+        self._connects_slowly = False
         self._idle_for = 0.0
         self._lock = threading.Lock()
         self._ticking: Background | None = None
@@ -104,7 +106,8 @@ class Watchdog:
         if watch.expired:
             return GRACE
         if watch.phase == "connecting":
-            return max(self.deadline, _POOL_WAIT) if watch.is_heartbeat else self.deadline
+            is_patient = watch.is_heartbeat or self._connects_slowly
+            return max(self.deadline, _POOL_WAIT) if is_patient else self.deadline
         if watch.is_heartbeat:
             return min(self.deadline, 2 * GRACE)
         return self.deadline if self._has_timeout else math.inf
@@ -114,13 +117,17 @@ class Watchdog:
         if watch not in self._open:
             return
         is_repeated, watch.expired, watch.waited = watch.expired, True, 0.0
+        self._connects_slowly |= watch.phase == "connecting"
         if not (watch.is_heartbeat and watch.phase == "connecting"):
             self.report(NO_ANSWER)
         if _drivers.shut_down(watch.driver) and not is_repeated:
             return
         if not (self._runtime.interrupt(watch) or watch.is_heartbeat or watch.stuck):
             watch.stuck = True
-            log.warning("a wait for the database cannot be ended: set the driver's connect_timeout")
+            log.warning("a wait for the database cannot be ended: set the driver's own timeouts")
+
+    def commits(self) -> list[Watch]:
+        return [watch for watch in self._open if watch.is_committing and watch.phase == "library"]
 
     async def finish_commits(self) -> None:
         """Waits for the running commits, and gives up those that take long. Call it before cancelling tasks.
@@ -129,8 +136,7 @@ class Watchdog:
         standby, and another consumer would acknowledge a message whose effect a failover can still lose.
         """
         for step in range(110):
-            commits = [it for it in self._open if it.is_committing and it.phase == "library"]
-            if not commits:
+            if not (commits := self.commits()):
                 return
             if step == 100:
                 for watch in commits:

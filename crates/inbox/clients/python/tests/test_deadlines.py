@@ -57,6 +57,10 @@ class Deadlines(unittest.TestCase):
     def test_silence_in_a_handler_whose_session_lingers(self) -> None:
         self.expect_recovery(b"in the handler")
 
+    def test_silence_in_a_handler_with_an_assumed_role(self) -> None:
+        options = {"options": "-c role=postrider_consumer"}
+        self.expect_recovery(b"in the handler", ["sqlalchemy"], connect_args=options)
+
     def test_silence_in_a_handler_whose_session_is_gone(self) -> None:
         self.expect_recovery(b"in the handler", lingers=False)
 

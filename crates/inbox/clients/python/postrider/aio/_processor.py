@@ -136,10 +136,12 @@ class Processor:
             return
         self._runtime.cancellations += 1
         try:
+            watchdog, committing = self._runner.calls.watchdog, set()
             try:
-                await self._runner.calls.watchdog.finish_commits()
+                await watchdog.finish_commits()
+                committing = {watch.caller for watch in watchdog.commits()}
             finally:
-                for task in tasks:
+                for task in tasks - committing:
                     task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
@@ -192,5 +194,7 @@ class _Tasks(Runtime):
         return asyncio.current_task()
 
     def interrupt(self, watch: Watch) -> bool:
+        if watch.is_committing:  # See `Watchdog.finish_commits`.
+            return False
         watch.cancellations += 1
         return bool(watch.caller.cancel())
