@@ -99,7 +99,7 @@ func (w *watchdog) beat(ctx context.Context) error {
 // that were given up, because the server may not have noticed that, and would keep their locks.
 func (w *watchdog) inspectSessions(ctx context.Context) error {
 	began := time.Now()
-	answer, err := w.fetch(ctx, ownSessions+"select coalesce(json_object_agg(key, working), '{}')::text from sessions", w.process)
+	answer, err := w.fetchAsLogin(ctx, ownSessions+"select coalesce(json_object_agg(key, working), '{}')::text from sessions", w.process)
 	var sessions map[int64]bool
 	if err = cmp.Or(err, json.Unmarshal([]byte(answer), &sessions)); err != nil {
 		return err
@@ -120,6 +120,16 @@ func (w *watchdog) inspectSessions(ctx context.Context) error {
 	const terminate = `select count(pg_terminate_backend(pid))::text from sessions
 		where not working and key::text in (select json_object_keys($2::text::json))`
 	abandoned, _ := json.Marshal(sessions) // Numbers and booleans always have an encoding.
-	_, err = w.fetch(ctx, ownSessions+terminate, w.process, string(abandoned))
+	_, err = w.fetchAsLogin(ctx, ownSessions+terminate, w.process, string(abandoned))
 	return err
+}
+
+// fetchAsLogin suspends a SET ROLE, under which PostgreSQL hides the state of the login's sessions.
+func (w *watchdog) fetchAsLogin(ctx context.Context, query string, arguments ...any) (value string, err error) {
+	err = w.transact(ctx, func(t *watched) (err error) {
+		setup := append(w.setup(t, true, shortIdleLimit), statement{text: "set local role none"})
+		value, err = t.fetch(setup, statement{query, arguments})
+		return err
+	})
+	return value, err
 }

@@ -160,6 +160,9 @@ func (s *subscription[T]) settle(jobs []*job) {
 	for _, j := range s.scheduler.giveBack(jobs) {
 		s.acks.settle(j.delivery.DeliveryTag, j.delivery.ConsumerTag, time.Now())
 		s.outages = 0
+		if j.result.kind == kindParked || j.result.kind == kindStopped {
+			s.acknowledge() // After a crash, the message could be parked or stored a second time.
+		}
 	}
 }
 
