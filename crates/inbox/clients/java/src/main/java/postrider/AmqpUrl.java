@@ -37,7 +37,6 @@ final class AmqpUrl {
         factory.setVirtualHost(parts.path().isEmpty() ? "/" : UrlParts.decode(parts.path()));
         factory.setRequestedHeartbeat(8); // Detects a silent broker within 18 seconds. The URL can override it.
         factory.setConnectionTimeout(10_000);
-        parts.query().forEach((name, value) -> set(factory, name, UrlParts.decode(value)));
         if (isTls) {
             try {
                 // Some versions of the client trust every certificate unless they are given a context.
@@ -47,6 +46,7 @@ final class AmqpUrl {
                 throw new IllegalStateException("cannot set up TLS", error);
             }
         }
+        parts.query().forEach((name, value) -> set(factory, name, UrlParts.decode(value)));
         return factory;
     }
 
@@ -71,8 +71,14 @@ final class AmqpUrl {
                             "server_name_indication must be the URL's host: pass a ConnectionFactory for another name");
                 }
             }
+            case "cacertfile", "certfile", "keyfile", "verify" -> {
+                if (factory.isSSL() && !(name.equals("verify") && value.equals("verify_peer"))) {
+                    throw new IllegalArgumentException("Java does not support this " + name
+                            + " in an AMQP URL: set the javax.net.ssl properties instead, or pass a ConnectionFactory");
+                }
+            }
             default -> System.getLogger("postrider").log(Level.WARNING, "the AMQP URL's parameter " + name
-                    + " has no effect in Java: set the javax.net.ssl properties for TLS, or pass a ConnectionFactory");
+                    + " has no effect in Java");
         }
     }
 }

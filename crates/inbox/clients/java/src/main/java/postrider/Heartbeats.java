@@ -24,14 +24,22 @@ final class Heartbeats {
             where locktype = 'advisory' and classid = 1886352244 and objsubid = 2 and objid = any (?::oid[])
                 and datname = current_database() and usename = session_user
             """;
-    /** The answer of a statement that has just ended may be on its way. A hidden state counts as busy. */
-    private static final String BUSY = "select coalesce(string_agg(objid::text, ' '), '')" + SESSIONS + """
-            and (state not like 'idle%' and coalesce(wait_event, '') not in ('ClientRead', 'ClientWrite', 'SyncRep')
-                or state_change > clock_timestamp() - interval '2 seconds') is not false""";
+    /** A role that the pool has set can neither see nor terminate the sessions of its login. */
+    private static final String AS_LOGIN = "set local role none; ";
+    /**
+     * The answer of a statement that has just ended may be on its way. A session that is transferring data, or whose
+     * state is hidden, may or may not be making progress.
+     */
+    private static final String STATES = AS_LOGIN + """
+            select coalesce(string_agg(objid || case
+                when state_change > clock_timestamp() - interval '2 seconds' then ' busy'
+                when state like 'idle%' or wait_event = 'SyncRep' then ' idle'
+                when state = 'active' and wait_event_type is distinct from 'Client' then ' busy'
+                else ' unknown' end, ','), '')""" + SESSIONS;
     /** Ending the wait for a synchronous standby would reveal a commit that a failover can still lose. */
     private static final String UNLESS_COMMITTING = " and wait_event is distinct from 'SyncRep'";
     private static final String TERMINATE = "select count(pg_terminate_backend(pid))";
-    private static final String END_ABANDONED = TERMINATE + SESSIONS + UNLESS_COMMITTING;
+    private static final String END_ABANDONED = AS_LOGIN + TERMINATE + SESSIONS + UNLESS_COMMITTING;
     private static final String END_FROZEN = "with frozen as materialized"
             + " (select distinct pid from unnest(?::int[]) as number, postrider.inbox_heartbeat(number) as pid) "
             + TERMINATE + " from frozen left join pg_stat_activity using (pid)"
@@ -121,11 +129,11 @@ final class Heartbeats {
     private void observeSessions() throws Exception {
         var watches = live();
         long asked = System.nanoTime();
-        var busy = List.of(calls.poll(new Query(BUSY, numbers(watches)))[0].split(" "));
+        var states = List.of(calls.poll(new Query(STATES, numbers(watches)))[0].split(","));
         for (var watch : watches) {
-            if (busy.contains(String.valueOf(watch.number))) {
+            if (states.contains(watch.number + " busy")) {
                 watch.seenBusy = System.nanoTime();
-            } else {
+            } else if (!states.contains(watch.number + " unknown")) {
                 watch.seenIdle = asked;
             }
         }

@@ -47,6 +47,8 @@ final class Subscription {
         synchronized (acks) {
             for (var job : settled) {
                 isDue |= acks.settle(job.delivery.getEnvelope().getDeliveryTag(), job.queue);
+                // After a crash, a handled message is only a duplicate, but a parked one would be parked again.
+                isDue |= job.result.kind() != Result.Kind.PROCESS && job.result.kind() != Result.Kind.DUPLICATE;
             }
             if (!isDue && !hasTimer) {
                 hasTimer = true;

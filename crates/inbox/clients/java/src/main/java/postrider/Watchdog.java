@@ -120,9 +120,10 @@ final class Watchdog {
         boolean isSeenIdle = watch.seenIdle - watch.seenBusy > 0 && now - watch.seenIdle < waited;
         if (!isLimited && !isSeenIdle) {
             late = Math.min(late, now - watch.seenBusy - Heartbeats.INTERVAL - MARGIN);
+            boolean sharesACut = distrustsConnections() && distrustUntil - DISTRUST - watch.connected > 0;
             if (late > patience) {
                 patience *= 2;
-            } else if (late <= 0 || !distrustsConnections()) {
+            } else if (late <= 0 || !sharesACut) {
                 return late;
             }
         }

@@ -60,6 +60,7 @@ class DeadlinesTest {
     @Test
     @Execution(ExecutionMode.CONCURRENT)
     void aCutDuringAStatementOfTheOrmCostsNoAttempt() throws Exception {
+        pool.setConnectionInitSql("set role postrider_consumer"); // This hides the state of the pool's sessions.
         expectCalls(2, processor(spring), (message, database) -> {
             assertEquals(0, database.getNetworkTimeout());
             if (calls.get() == 1) {

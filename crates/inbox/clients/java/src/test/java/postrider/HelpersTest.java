@@ -210,6 +210,7 @@ class HelpersTest {
         assertThrows(IllegalArgumentException.class, () -> processor.retryFor(Duration.ZERO));
         assertThrows(IllegalStateException.class, () -> processor.runDue((received, connection) -> { }));
         assertThrows(IllegalArgumentException.class, () -> AmqpUrl.factories(""));
+        assertRefused(IllegalArgumentException.class, "cacertfile", () -> AmqpUrl.factories("amqps://mq?cacertfile=a"));
         var consumer = new Consumer(processor, "amqp://mq", "orders");
         assertRefused(IllegalArgumentException.class, "at least 1", () -> consumer.partitions(0));
         assertRefused(IllegalStateException.class, "requires retryFor", () -> consumer.partitions(4));
