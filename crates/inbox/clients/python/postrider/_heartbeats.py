@@ -35,12 +35,15 @@ _END_ABANDONED = (
     f" and pid in ({_LOCKS} and objid::text in (select number from {_NUMBERS}))"
 )
 
-# The seconds for which each session has been idle, or null if it is gone. The lock finds a session behind
-# a pooler, and the pid finds one whose handler has ended the transaction.
+# The seconds for which each session has been idle, and those of a statement that waits for its client. Both
+# are null if the session is gone. The lock finds a session behind a pooler, and the pid finds one whose
+# handler has ended the transaction.
 _IDLE_TIMES = f"""
     select json_object_agg(ours.number, (
-        select min(case when left(state, 4) = 'idle' then extract(epoch from now() - state_change) else 0 end)
-        from pg_stat_activity a
+        select array[
+            min(case when left(state, 4) = 'idle' then seconds else 0 end),
+            min(case when state = 'active' and wait_event_type = 'Client' then seconds else 0 end)]
+        from (select *, extract(epoch from now() - state_change) as seconds from pg_stat_activity) a
         where a.pid in ({_LOCKS} and objid = ours.number::oid)
             or (a.pid = ours.backend and usename = session_user
                 and backend_start < now() - make_interval(secs => ours.age - 1))))::text
@@ -51,6 +54,9 @@ class Heartbeats:
     def __init__(self, calls: "Calls", runtime: Runtime) -> None:
         self._calls = calls
         self._runtime = runtime
+        #: For how many deadlines a large result or a COPY may last while both sides wait for each other.
+        #: A slow network looks the same, so the number doubles whenever such a statement has been ended.
+        self._patience = 1
 
     async def run(self) -> None:
         """Runs in the background for as long as a transaction is slow or has been abandoned."""
@@ -105,10 +111,18 @@ class Heartbeats:
             {"number": it.number, "backend": _drivers.backend_pid(it.driver), "age": it.age} for it in watches
         ]
         idle_times = json.loads(str(await self._call(_IDLE_TIMES, rows)))
+        transfer_limit = watchdog.deadline * self._patience
+        has_ended_transfer = False
         for watch in watches:
-            idle, is_waiting = idle_times[str(watch.number)], _drivers.is_waiting(watch.driver)
-            is_dead = is_waiting is not False if idle is None else is_waiting and idle > watchdog.deadline
-            self._judge(watch, bool(is_dead))
+            (idle, transfer), is_waiting = idle_times[str(watch.number)], _drivers.is_waiting(watch.driver)
+            if idle is None:
+                self._judge(watch, is_waiting is not False)
+            elif not watch.expired:
+                is_stalled = transfer > transfer_limit
+                self._judge(watch, bool(is_waiting) and (idle > watchdog.deadline or is_stalled))
+                has_ended_transfer |= is_stalled and watch.expired
+        if has_ended_transfer:
+            self._patience *= 2
 
     def _after_failure(self, error: Exception, failures: int) -> None:
         """One failure may only show that the heartbeat's own connection was dead."""

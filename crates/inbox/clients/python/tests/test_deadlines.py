@@ -64,6 +64,17 @@ class Deadlines(unittest.TestCase):
     def test_silence_in_a_handler_whose_session_is_gone(self) -> None:
         self.expect_recovery(b"in the handler", lingers=False)
 
+    def test_silence_during_a_copy(self) -> None:
+        def load(database: Any) -> None:
+            with database.cursor().copy("copy lines from stdin") as copy:
+                copy.write_row(["in the copy"])
+
+        with closing(Proxy(URL)) as proxy, Subject("psycopg", proxy.url, timeout=0.5) as subject:
+            proxy.cut_at = b"in the copy"
+            setup = "set local statement_timeout = 0", "create temporary table lines (line text)"
+            self.assertEqual(subject.process(*setup, then=load), "process")
+            self.assertEqual(proxy.cuts, 1)
+
     def test_silence_at_the_commit_without_a_statement_timeout(self) -> None:
         self.expect_recovery(b"close postrider_guard", ("psycopg", "asyncio"), lingers=False, timeout=0)
 
