@@ -228,7 +228,7 @@ revoke execute on function postrider.inbox_check_failure from public;
 -- The name of a partition without its number, such as billing for billing.3, or null for any other queue.
 create or replace function postrider.inbox_base_name(queue text)
 returns text language sql immutable security definer set search_path = pg_catalog, pg_temp as $$
-    select substring(queue from '^(.+)[.](?:0|[1-9][0-9]{0,2})$')
+    select substring(queue from '^(.+)[.](0|[1-9][0-9]{0,2})$')
 $$;
 revoke execute on function postrider.inbox_base_name from public;
 
