@@ -56,6 +56,9 @@ class Subject(ExitStack):
             connections[alias] = connections.create_connection(alias)
             self.callback(connections[alias].close_pool)
             self.callback(connections.close_all)
+            if "pool" in self.kind:
+                # A proxy would count the connections that the pool is still opening as the library's.
+                connections[alias].pool.open(wait=True)
             return postrider.django.Database(alias)
         driver, plain = ("asyncpg", "ssl") if self.kind == "asyncpg" else ("psycopg", "sslmode")
         parsed = parsed.set(drivername=f"postgresql+{driver}", query={plain: "disable"})
