@@ -15,6 +15,7 @@ mod replicas;
 mod round_trips;
 mod sessions;
 mod status;
+mod synchronous_commit;
 mod verdicts;
 mod workers;
 
