@@ -17,7 +17,7 @@ use crate::modes::{Mode, Variant};
 /// Longer than a deadline, plus the 20 seconds after which a session without heartbeats is taken for frozen.
 const OUTAGE: Duration = Duration::from_secs(40);
 
-/// Only the handler's transaction waits for the standby, so that heartbeats can do their harm.
+/// Only the handler's transaction waits for the standby, so heartbeats keep running and could wrongly end it.
 const HANDLER_WAITS: &str = "
     create function wait_for_standby() returns trigger language plpgsql as
         $$ begin set local synchronous_commit = on; return null; end $$;
