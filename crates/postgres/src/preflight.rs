@@ -19,7 +19,7 @@ pub(crate) mod untrusted_code;
 pub(crate) use coverage::{coverage, record_slot_gap};
 pub use local_times::{check_event_times, check_time_column};
 pub(crate) use own_tables::own_table_problems;
-pub use own_tables::polling_warnings;
+pub use own_tables::{blame_own_tables, polling_warnings};
 pub use recorded_relays::{Intent, check_configuration};
 pub use restore::{has_moved_since, is_restored, record_polled_timeline, repair_earlier_restore};
 pub use run::{check, check_polling, inspect};

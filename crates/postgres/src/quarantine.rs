@@ -38,6 +38,7 @@ use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
 use crate::error::{Condition, Error};
+use crate::preflight::own_tables::blame_own_tables;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::preflight::source_kind::{POLLS, Source};
 use crate::source::polling::lease::LeaseHolder;
@@ -127,7 +128,13 @@ impl Quarantine {
             self.admin.end(what, "rollback").await?;
             result = self.attempt(task, what, SCAN_TIMEOUT, true).await;
         }
-        let (result, schema) = result?;
+        let (result, schema) = match result {
+            Err(error @ Error::Stop(_)) if self.lease.is_some() => {
+                self.admin.end(what, "rollback").await?;
+                return Err(blame_own_tables(&self.admin, error).await);
+            }
+            result => result?,
+        };
         (self.clean, self.is_session_recorded) = (true, schema >= SchemaLevel::DECISIONS);
         Ok(result)
     }

@@ -2,8 +2,9 @@
 //! catalog, so they work when nothing else does, and on the schema of any release.
 
 use crate::connect::admin::Admin;
+use crate::connect::privileges::own_table_in;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Error, FatalProblem, Reason, is_row_security_error};
 
 /// `ours` has the tables and sequences, and `definers` the roles that the triggers and status functions run as.
 const OBJECTS: &str = "
@@ -85,12 +86,22 @@ pub(crate) async fn own_table_problems(admin: &Admin) -> Result<Vec<FatalProblem
     find(admin, PROBLEMS).await
 }
 
-/// Replaces a fatal error with its cause, if that is a property of these tables.
-pub(crate) async fn blame_own_tables(admin: &Admin, error: Error) -> Error {
-    match error {
-        Error::Stop(_) => check_own_tables(admin).await.err().unwrap_or(error),
-        other => other,
+/// Turns a fatal error into an outage if a property of these tables has caused it.
+///
+/// Any of a polling relay's connections can be the first to meet such a change, so all of them pass their errors through
+/// this function.
+pub async fn blame_own_tables(admin: &Admin, error: Error) -> Error {
+    let Error::Stop(problem) = &error else { return error };
+    match check_own_tables(admin).await {
+        Err(cause) if !cause.is_in_failed_transaction() => cause,
+        // Row-level security may have been disabled again since the statement failed.
+        _ if is_row_security_of_polling(&problem.what) => Error::Outage(problem.to_string()),
+        _ => error,
     }
+}
+
+fn is_row_security_of_polling(message: &str) -> bool {
+    is_row_security_error(message) && matches!(own_table_in(message), Some("captured" | "poller"))
 }
 
 /// Lists what makes polling slower or visible to the application.

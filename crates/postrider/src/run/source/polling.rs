@@ -81,12 +81,18 @@ impl Settings {
         // With several hosts, a kept connection could lead to a former primary.
         let admin = reuse_or_connect(standby.filter(|admin| !admin.has_other_hosts()), &self.server).await?;
         let standbys = preflight::standbys(&admin).await?;
-        self.take_lease(admin, holder, is_first).await.map_err(|error| standbys.explain(error))
+        let attempt = async {
+            preflight::require_source(&admin, self.target.slot(), Source::Polling).await?;
+            match self.take_lease(admin.clone(), holder, is_first).await {
+                Err(error) => Err(preflight::blame_own_tables(&admin, error).await),
+                attempt => attempt,
+            }
+        };
+        attempt.await.map_err(|error| standbys.explain(error))
     }
 
     async fn take_lease(self, admin: Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
         let target = &self.target;
-        preflight::require_source(&admin, target.slot(), Source::Polling).await?;
         self.supported.clone()?;
         if is_first {
             check_at_startup(&admin, target, &preflight::check_polling(&admin, target, false).await?).await?;

@@ -1,6 +1,8 @@
 //! Maintenance of Postrider's own tables and of the outbox.
 
 use anyhow::{Context as _, Result};
+use postrider_postgres::{Admin, Error, Lease, LeaseHolder, Quarantine, RelayTarget, Server};
+use postrider_relay::quarantine::task::Task;
 use testenv::relay::Program;
 use testenv::{Postgres, eventually};
 
@@ -49,6 +51,32 @@ async fn a_relay_is_not_ready_until_its_tables_are_sound() -> Result<()> {
     }
     env.write_some().await?;
     env.verify_polled(relay).await
+}
+
+#[tokio::test]
+async fn a_quarantine_task_that_meets_row_level_security_first_is_retried() -> Result<()> {
+    let env = TestEnv::polling("task policy").await?;
+    let server = Server::parse(&env.scope.postgres_url("postrider_relay", "relay-secret"))?;
+    let target = RelayTarget::new(env.name(), env.name(), vec!["postrider.outbox".parse()?])?;
+    let holder = LeaseHolder { process: 1, session: 1 };
+    // The lease outlasts the test, because it cannot be renewed while its table has row-level security.
+    let _lease = Lease::acquire(&Admin::connect(&server).await?, &target, holder, LIMIT * 10).await?;
+    let prune = async || {
+        let mut quarantine = Quarantine::connect_with_lease(&server, &target, holder).await?;
+        quarantine.perform_task(&Task::Prune { after: None, keep: LIMIT }).await.map(drop)
+    };
+    for table in ["captured", "poller"] {
+        env.execute(&format!("alter table postrider.{table} enable row level security")).await?;
+        let (result, cause) = (prune().await, format!("{table} has row-level security"));
+        assert!(matches!(&result, Err(Error::Outage(text)) if text.contains(&cause)), "{result:?}");
+        env.execute(&format!("alter table postrider.{table} disable row level security")).await?;
+        prune().await?;
+    }
+
+    env.execute("revoke all on postrider.relay from postrider_relay").await?;
+    let result = prune().await;
+    assert!(matches!(result, Err(Error::Stop(_))), "a missing privilege is fatal: {result:?}");
+    Ok(())
 }
 
 #[tokio::test]

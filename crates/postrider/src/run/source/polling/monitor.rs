@@ -49,7 +49,10 @@ async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Insp
         sleep(settings.check_every).await;
         let result = async {
             let admin = reuse_or_connect(connection.take(), &settings.server).await?;
-            latest.send_replace(check(settings, &admin).await?);
+            match check(settings, &admin).await {
+                Ok(inspection) => latest.send_replace(inspection),
+                Err(error) => return Err(preflight::blame_own_tables(&admin, error).await),
+            };
             Ok(admin)
         };
         match result.await {
