@@ -85,6 +85,11 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
             "outbox.only is applied to the rows as they are now; use --include-filtered if those columns change after the insert",
         );
     }
+    if backfill_config.outbox.names.id.is_empty() {
+        notice(
+            "outbox.id is empty, so recovered events get new ids; an inbox cannot recognize those that it has already handled",
+        );
+    }
     if args.dry_run {
         if source::is_backfill_order_approximate(&admin, &target, &recovery.backfill).await? {
             notice(backfill::APPROXIMATE_ORDER);

@@ -32,8 +32,10 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
     let (_, stderr) = expect(&env.program, "run", 1).await?;
     ensure!(stderr.contains("postrider recover"), "{stderr}");
 
-    let (found, _) = expect(&env.admin, "recover --dry-run", 0).await?;
-    println!("{found}");
+    let (_, warnings) = expect(&env.admin.clone().set("outbox.id", ""), "recover --dry-run", 0).await?;
+    ensure!(warnings.contains("recovered events get new ids"), "{warnings}");
+    let (found, warnings) = expect(&env.admin, "recover --dry-run", 0).await?;
+    ensure!(!warnings.contains("new ids"), "{warnings}");
     ensure!(found.contains("in the outbox: 1300 events, "), "{found}");
     let (printed, log) = expect(&env.admin, "recover --set prune.older_than=30d", 0).await?;
     ensure!(printed.ends_with(" sent\nnext: postrider run\n"), "{printed}");
