@@ -1168,6 +1168,15 @@ begin
             on conflict do nothing;
     end if;
     perform postrider.inbox_remove(message, result);
+    -- A mismatch or an invalid message is outside its aggregate, whose head may have been waiting for its number.
+    if message.key is null and message.seq is not null then
+        perform postrider.inbox_retry(head.number)
+            from postrider.inbox_sequence s, (select d.number, d.seq, d.reason from postrider.inbox_deferred d
+                where d.key = postrider.inbox_key(message.consumer, message.source, message.aggregate, null)
+                order by d.rank, d.number limit 1) head
+            where s.consumer = message.consumer and s.source = message.source and s.aggregate = message.aggregate
+            and head.reason = 'early' and head.seq - 1 <= s.last_seq;
+    end if;
     return result;
 end
 $$;

@@ -47,6 +47,31 @@ async fn pauses_grow_to_minutes_and_end_with_retry_for() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_early_message_continues_when_all_its_unusable_predecessors_are_discarded() -> Result<()> {
+    let (_db, sql) = database("unusable predecessors").await?;
+    text(&sql, "select inbox_claim('c', 'a', content => 'other', aggregate => 'x', seq => 1)").await?;
+    let stored = [
+        defer("a", "'mismatch', aggregate => 'x', seq => 2"),
+        defer("", "aggregate => 'x', seq => 3"),
+        defer("d", "'early', aggregate => 'x', seq => 4"),
+    ];
+    assert_eq!(text(&sql, &stored.concat()).await?, "stopped stopped retrying");
+    let expire =
+        "update inbox_deferred set due_at = now(), failing_since = now() - interval '1 day' where seq = 4;
+        select inbox_settle(number, attempt, '1 day', 'early') from inbox_take('c')";
+    assert_eq!(text(&sql, expire).await?, "stopped");
+
+    for (number, state) in [(1, "stopped"), (2, "retrying")] {
+        assert_eq!(text(&sql, &format!("select inbox_discard({number})")).await?, "discarded");
+        assert_eq!(text(&sql, "select state from inbox_deferred where seq = 4").await?, state);
+    }
+    let retry = "select inbox_claim_in_order('c', message_id, aggregate => 'x', seq => 4, taken => number)
+        from inbox_take('c')";
+    assert_eq!(text(&sql, retry).await?, "process");
+    Ok(())
+}
+
+#[tokio::test]
 async fn only_the_consumer_of_its_queue_retries_a_message() -> Result<()> {
     let (_db, sql) = database("queues").await?;
     text(&sql, &defer("a", "queue => 'payments', aggregate => repeat(md5('x'), 1000)")).await?;
