@@ -68,6 +68,10 @@ impl Shared {
         // After a cancellation, the end of the loan closes the connection, which aborts its transaction.
         match result {
             Ok(Ok(result)) => result,
+            // The handler has not run, so the message is not at fault. The inbox may be locked, for example.
+            Ok(Err(_)) if watch.progress().backend.is_none() => {
+                StepResult::Outage(format!("the database has not answered the claim within {limit:?}"))
+            }
             Ok(Err(_)) => StepResult::TimedOut(format!("it was not handled within {limit:?}")),
             Err(error) if error.is::<Unanswered>() => StepResult::Outage(describe(&*error)),
             Err(error) => StepResult::Lost(describe(&*error)),

@@ -46,6 +46,23 @@ async fn retries_need_no_broker_and_are_bounded_by_the_handle_limit() -> Result<
 }
 
 #[tokio::test]
+async fn a_locked_inbox_is_an_outage() -> Result<()> {
+    let mut env = TestEnv::without_parking("deferred locked inbox").await?;
+    env.settings.handle_limit = Duration::from_secs(2);
+    let running = env.run_deferring(TestHandler::default());
+    running.wait_status(None).await?;
+    let blocker = env.scope.connect().await?;
+    blocker.batch_execute("begin; lock postrider.inbox").await?;
+    env.publish(vec![message("E-1", "good")]).await?;
+    let detail = running.wait_status(Some(NotReady::Database)).await?;
+    assert!(detail.contains("has not answered the claim"), "{detail}");
+
+    blocker.batch_execute("commit").await?;
+    env.wait_number("select count(*) from handled", 1).await?;
+    running.wait_status(None).await.map(drop)
+}
+
+#[tokio::test]
 async fn a_slow_retry_occupies_no_worker_and_a_shutdown_costs_it_no_attempt() -> Result<()> {
     let mut env = TestEnv::without_parking("deferred shutdown").await?;
     (env.settings.workers, env.settings.drain_limit) = (1, Duration::from_millis(100));
