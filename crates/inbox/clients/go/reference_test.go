@@ -14,15 +14,14 @@ import (
 
 // This test needs DOCS, the folder of the manual.
 func TestTheReferenceMatchesTheCode(t *testing.T) {
-	page, err := os.ReadFile(filepath.Join(os.Getenv("DOCS"), "inbox-go.md"))
+	page, err := os.ReadFile(filepath.Join(os.Getenv("DOCS"), "api-go.md"))
 	if err != nil {
 		t.Fatal("set DOCS: ", err)
 	}
-	_, reference, _ := strings.Cut(string(page), "\n## Reference\n")
 	var documented, exported []string
-	for _, block := range strings.Split(reference, "```go\n")[1:] {
+	for _, block := range strings.Split(string(page), "```go\n")[1:] {
 		code, _, _ := strings.Cut(block, "```")
-		documented = append(documented, declarations(t, "inbox-go.md", code)...)
+		documented = append(documented, declarations(t, "api-go.md", code)...)
 	}
 	files, _ := filepath.Glob("*/*.go")
 	for _, file := range files {

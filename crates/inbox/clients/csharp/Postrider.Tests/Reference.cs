@@ -22,8 +22,8 @@ static partial class Reference
     public static void Check()
     {
         var folder = Environment.GetEnvironmentVariable("DOCS") ?? throw new InvalidOperationException("Set DOCS.");
-        var section = File.ReadAllText(Path.Combine(folder, "inbox-csharp.md")).Split("\n## Reference\n")[1];
-        var code = section.Split("```csharp\n")[1].Split("```")[0];
+        var page = File.ReadAllText(Path.Combine(folder, "api-csharp.md"));
+        var code = page.Split("```csharp\n")[1].Split("```")[0];
         var documented = CommentsAndSpace().Replace(code, " ").Replace("( ", "(")
             .Split(';', StringSplitOptions.TrimEntries | StringSplitOptions.RemoveEmptyEntries);
         var exported = typeof(Inbox).Assembly.GetExportedTypes().SelectMany(Signatures).ToList();

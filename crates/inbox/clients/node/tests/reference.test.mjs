@@ -36,7 +36,7 @@ test('the reference has every public declaration, and no other', () => {
     for (const token of all.get(name)) if (/^[A-Z]/.test(token)) names.add(token);
   }
 
-  const reference = read(docs, 'inbox-typescript.md').split('\n## Reference\n')[1];
+  const reference = read(docs, 'api-typescript.md');
   const printed = declarations(reference.match(/(?<=```ts\n)[\s\S]*?(?=```)/g).join('\n'));
   assert.deepEqual(Object.fromEntries([...printed].map(([name, it]) => [name, it.join(' ')])), expected);
 });

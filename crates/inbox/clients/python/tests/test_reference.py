@@ -45,8 +45,8 @@ def api(module):
 
 def documented(heading):
     """The code spans with which the items of a list begin."""
-    page = Path(os.environ["DOCS"], "inbox-python.md").read_text()
-    section = page.split("\n## Reference\n")[1].split(f"\n### `{heading}`\n")[1].split("\n### ")[0]
+    page = Path(os.environ["DOCS"], "api-python.md").read_text()
+    section = page.split(f"\n## `{heading}`\n")[1].split("\n## ")[0]
     starts = re.findall(r"^ *- ((?:`[^`]+`,?\s*)+):", section, re.MULTILINE)
     return {" ".join(span.split()) for start in starts for span in re.findall("`([^`]+)`", start)}
 

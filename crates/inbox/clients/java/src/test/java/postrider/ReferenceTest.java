@@ -32,9 +32,9 @@ class ReferenceTest {
 
     /** The code spans in the first column of each type's table. */
     private static Set<String> documented() throws Exception {
-        var page = Path.of(System.getenv().getOrDefault("DOCS", "../../../../docs"), "inbox-java.md");
+        var page = Path.of(System.getenv().getOrDefault("DOCS", "../../../../docs"), "api-java.md");
         var members = new TreeSet<String>();
-        for (var section : Files.readString(page).split("\n## Reference\n")[1].split("\n### ")) {
+        for (var section : Files.readString(page).split("\n## ")) {
             var type = section.lines().findFirst().orElseThrow();
             section.lines().filter(line -> line.startsWith("| `"))
                     .flatMap(row -> Pattern.compile("`(.+?)`").matcher(row.split("\\|")[1]).results())
