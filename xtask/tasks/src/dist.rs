@@ -16,7 +16,7 @@ use xtask::workspace;
 use binary::Binary;
 use tools::Tools;
 
-/// The largest allowed size of the stripped binary. The binary has about 18.8 MB, so the limit leaves room for new features.
+/// The largest allowed size of the stripped binary. The binary has about 19.7 MB, so the limit leaves room for new features.
 /// Its purpose is to catch large accidental additions, such as leftover symbols.
 const BINARY_BYTES_MAX: u64 = 22_000_000;
 

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use xtask::workspace;
 
 use super::binary::{Binary, PROFILE};
 use super::tools::Tools;
@@ -75,13 +76,8 @@ pub(super) fn bill_of_materials(root: &Path, binary: &Binary, tools: &Tools, out
     let text = text.context("read the list that cyclonedx has written")?;
     fs::write(&list, text.replace(&*root.to_string_lossy(), "/postrider"))
         .context("write the list of crates")?;
-    for folder in [root.join("crates"), root.to_owned()] {
-        for package in fs::read_dir(&folder).with_context(|| format!("read {}", folder.display()))? {
-            let written = package.context("read a folder")?.path().join("bill-of-materials.json");
-            if written.exists() {
-                fs::remove_file(&written).with_context(|| format!("remove {}", written.display()))?;
-            }
-        }
+    for written in workspace::files(root)?.iter().filter(|file| file.ends_with("/bill-of-materials.json")) {
+        fs::remove_file(root.join(written)).with_context(|| format!("remove {written}"))?;
     }
     Ok(list)
 }
