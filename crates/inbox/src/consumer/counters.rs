@@ -68,10 +68,7 @@ impl ConsumerMetrics {
         metrics::describe_gauge!(in_progress, "Messages being handled now.");
         metrics::describe_histogram!(handler, "Handler duration, whether it succeeded or failed.");
         let connected = "postrider_inbox_connected";
-        metrics::describe_gauge!(
-            connected,
-            "1 while consuming, 0 while waiting for the broker or the database."
-        );
+        metrics::describe_gauge!(connected, "1 while the loop is ready, and otherwise 0.");
         let gauge = |name: &'static str| {
             let metric = metrics::gauge!(name, labels.clone());
             metric.set(0);

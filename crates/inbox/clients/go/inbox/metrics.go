@@ -60,7 +60,7 @@ func newMetrics(consumer, queue string) *metrics {
 // connected returns a function that sets the gauge of a consumer loop.
 func (m *metrics) connected() func(Status) {
 	gauge, err := m.meter.Int64Gauge("postrider_inbox_connected",
-		metric.WithDescription("1 while consuming, 0 while waiting for the broker or the database."))
+		metric.WithDescription("1 while the loop is ready, and otherwise 0."))
 	gauge = orNoop[metric.Int64Gauge](gauge, err, noop.Int64Gauge{})
 	return func(status Status) {
 		var value int64

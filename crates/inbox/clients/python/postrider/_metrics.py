@@ -33,7 +33,7 @@ _COUNTERS = {
 }
 _GAUGES = {
     "in_progress": "Messages being handled now.",
-    "connected": "1 while consuming, 0 while waiting for the broker or the database.",
+    "connected": "1 while the loop is ready, and otherwise 0.",
 }
 _BUCKETS = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60]
 

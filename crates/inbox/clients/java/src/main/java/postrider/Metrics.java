@@ -129,7 +129,7 @@ class Metrics {
                     .setDescription("Messages being handled now.").build();
             inProgress.add(0, attributes);
             connected = meter.upDownCounterBuilder(PREFIX + "connected")
-                    .setDescription("1 while consuming, 0 while waiting for the broker or the database.").build();
+                    .setDescription("1 while the loop is ready, and otherwise 0.").build();
             var histogram = meter.histogramBuilder(PREFIX + "handler").setUnit("s")
                     .setDescription("Handler duration, whether it succeeded or failed.");
             try {
