@@ -41,7 +41,7 @@ impl Shared {
     }
 
     /// Makes an attempt at one message. It waits for a turn unless it is given one, and leaves that in `turn`.
-    pub(super) async fn attempt(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
+    pub(super) async fn attempt(self: &Arc<Self>, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
         if let Some(defect) = self.defect(job) {
             return defect;
         }

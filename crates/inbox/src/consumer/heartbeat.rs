@@ -1,9 +1,11 @@
 //! Runs beside a slow attempt, on another connection. It shows that this process is alive, ends the sessions of a
 //! frozen one that blocks it, and notices if the attempt's own connection is dead.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::select;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::Type;
 
@@ -23,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 impl Shared {
     /// Runs an attempt, and cancels it with an error if its connection is dead.
     pub(super) async fn with_heartbeats<T>(
-        &self,
+        self: &Arc<Self>,
         watch: &Watch,
         attempt: impl Future<Output = T>,
     ) -> Result<T, BoxError> {
@@ -44,13 +46,13 @@ impl Shared {
     }
 
     /// Acts only on what two heartbeats in a row have found.
-    async fn beat_until_dead(&self, watch: &Watch) -> BoxError {
+    async fn beat_until_dead(self: &Arc<Self>, watch: &Watch) -> BoxError {
         let (connections, started) = (&self.connections, Instant::now());
         let (mut seemed_dead, mut was_unreachable) = (false, false);
         sleep(SLOW).await;
         loop {
             let progress = *watch.progress();
-            match Box::pin(self.beat(watch.loan, progress.backend)).await {
+            match self.beat_in_task(watch.loan, progress.backend).await {
                 Ok(activity) => {
                     let seems_dead = progress.seems_dead(
                         activity,
@@ -80,8 +82,36 @@ impl Shared {
     }
 
     /// Slow attempts take turns, so that together they need one connection.
-    async fn beat(&self, watched: i32, backend: Option<i32>) -> Result<Activity, BoxError> {
-        let mut last_beat = self.liveness.last_beat.lock().await;
+    ///
+    /// A heartbeat continues after the end of its attempt, unless the consumer is stopping. Cancelling it would close
+    /// its connection, and replacing that would slow down the next attempt.
+    async fn beat_in_task(
+        self: &Arc<Self>,
+        watched: i32,
+        backend: Option<i32>,
+    ) -> Result<Activity, BoxError> {
+        let mut last_beat = Arc::clone(&self.liveness.last_beat).lock_owned().await;
+        let (mut sender, receiver) = oneshot::channel();
+        let shared = Arc::clone(self);
+        tokio::spawn(async move {
+            let unneeded = async {
+                sender.closed().await;
+                shared.stop_requested().await;
+            };
+            select! {
+                activity = Box::pin(shared.beat(&mut last_beat, watched, backend)) => drop(sender.send(activity)),
+                () = unneeded => {}
+            }
+        });
+        receiver.await?
+    }
+
+    async fn beat(
+        &self,
+        last_beat: &mut Option<Instant>,
+        watched: i32,
+        backend: Option<i32>,
+    ) -> Result<Activity, BoxError> {
         let mut loan = self.connections.borrow().await?;
         if last_beat.is_none_or(|last| last.elapsed() >= SLOW) {
             self.heartbeat(&mut loan).await?;

@@ -1,7 +1,7 @@
 //! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
@@ -20,7 +20,7 @@ pub(super) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Liveness {
     /// When a slow attempt last sent a heartbeat.
-    pub(super) last_beat: tokio::sync::Mutex<Option<Instant>>,
+    pub(super) last_beat: Arc<tokio::sync::Mutex<Option<Instant>>>,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
 }

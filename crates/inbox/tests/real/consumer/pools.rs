@@ -100,3 +100,27 @@ async fn slow_handlers_finish_after_one_has_lost_its_session() -> Result<()> {
     env.sql.batch_execute(&format!("select pg_terminate_backend(min(pid)) {handlers}")).await?;
     env.wait_number("select count(*) from handled", 2).await
 }
+
+/// Replacing the connection would slow the next attempt down, so that it needs a heartbeat too.
+#[tokio::test]
+async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<()> {
+    let env = TestEnv::new("pool late heartbeat").await?;
+    let pool = PgPool::connect(&env.urls.database).await?;
+    let running = Running::start(consumer(&env, &pool));
+    running.wait_status(None).await?;
+    let blocker = env.scope.connect().await?;
+    blocker.batch_execute("begin; lock postrider.inbox_suspect; savepoint handler; lock handled").await?;
+    env.publish(vec![sequenced("o", 1, "good"), sequenced("o", 2, "good")]).await?;
+    let heartbeats = "from pg_stat_activity
+        where datname = current_database() and wait_event_type = 'Lock' and query like '%inbox_heartbeat%'";
+    env.wait_number(&format!("select count(*) {heartbeats}"), 1).await?;
+    let backend = env.number(&format!("select pid::bigint {heartbeats}")).await?;
+
+    blocker.batch_execute("rollback to handler").await?;
+    running.wait("both messages", |counts| counts.handled == 2).await?;
+    blocker.batch_execute("commit").await?;
+    let session = format!("select count(*) from pg_stat_activity where pid = {backend}");
+    env.wait_number(&format!("{session} and state <> 'idle'"), 0).await?;
+    assert_eq!(env.number(&session).await?, 1, "the heartbeat's connection was closed");
+    Ok(())
+}
