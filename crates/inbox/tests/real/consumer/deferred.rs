@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_inbox::consumer::{Event, Handle, HandleError, NotReady};
+use postrider_inbox::Inbox;
+use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, NotReady};
 use testenv::consumer::{Queue, QueueKind, Value};
 use testenv::{Link, Protocol};
 use tokio::time::sleep;
 use tokio_postgres::Transaction;
 
-use super::fixture::{TestEnv, TestHandler, message, sequenced};
+use super::fixture::{Running, TestEnv, TestHandler, message, sequenced};
 
 /// Stores a message that is due at once, as a library in any language could have done.
 async fn store(env: &TestEnv, id: &str, properties: &str) -> Result<()> {
@@ -47,18 +48,25 @@ async fn retries_need_no_broker_and_are_bounded_by_the_handle_limit() -> Result<
 
 #[tokio::test]
 async fn a_locked_inbox_is_an_outage() -> Result<()> {
+    tokio::try_join!(check_locked_inbox(1), check_locked_inbox(2)).map(drop)
+}
+
+async fn check_locked_inbox(batch_size: usize) -> Result<()> {
     let mut env = TestEnv::without_parking("deferred locked inbox").await?;
     env.settings.handle_limit = Duration::from_secs(2);
-    let running = env.run_deferring(TestHandler::default());
+    let consumer =
+        Consumer::new(env.settings.clone(), Inbox::new("worker"), env.urls.clone(), TestHandler::default());
+    let running =
+        Running::start(consumer.retry_for(Duration::MAX).batches(batch_size, Duration::from_secs(1)));
     running.wait_status(None).await?;
     let blocker = env.scope.connect().await?;
     blocker.batch_execute("begin; lock postrider.inbox").await?;
-    env.publish(vec![message("E-1", "good")]).await?;
+    env.publish(vec![message("E-1", "good"), message("E-2", "good")]).await?;
     let detail = running.wait_status(Some(NotReady::Database)).await?;
     assert!(detail.contains("has not answered the claim"), "{detail}");
 
     blocker.batch_execute("commit").await?;
-    env.wait_number("select count(*) from handled", 1).await?;
+    env.wait_number("select count(*) from handled", 2).await?;
     running.wait_status(None).await.map(drop)
 }
 
