@@ -104,7 +104,7 @@ impl Operator {
             self.requests += 1;
             let event = Event { aggregate: REPLAYED + id + number % 2, seq: 1 + number / 2, poison: false };
             wal.commit_with(Vec::new(), Some(Command::replay(self.requests, id, event)));
-            oracle.replayed(event, id);
+            oracle.replayed(event, id, wal.transactions.last().unwrap().commit_lsn);
         }
     }
 

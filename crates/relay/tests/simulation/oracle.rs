@@ -31,6 +31,8 @@ pub(crate) struct Oracle {
     first: BTreeSet<Event>,
     /// The replayed events, each with its replay.
     replayed: BTreeMap<Event, u32>,
+    /// The replayed events, by the commit of their request.
+    replay_requests: BTreeMap<Lsn, Event>,
     /// The cancelled replays, each with the end of its request, or with `None` once the relay must know that request.
     cancelled_replays: BTreeMap<u32, Option<Lsn>>,
 }
@@ -60,6 +62,7 @@ impl Oracle {
             confirms: BTreeSet::new(),
             first: BTreeSet::new(),
             replayed: BTreeMap::new(),
+            replay_requests: BTreeMap::new(),
             cancelled_replays: BTreeMap::new(),
         }
     }
@@ -68,8 +71,9 @@ impl Oracle {
         self.first.insert(event);
     }
 
-    pub(crate) fn replayed(&mut self, event: Event, replay: u32) {
+    pub(crate) fn replayed(&mut self, event: Event, replay: u32, commit_lsn: Lsn) {
         self.replayed.insert(event, replay);
+        self.replay_requests.insert(commit_lsn, event);
     }
 
     pub(crate) fn replay_cancelled(&mut self, replay: u32, end: Lsn) {
@@ -122,8 +126,9 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn quarantined(&mut self, event: Option<Event>) {
-        self.quarantined.extend(event);
+    pub(crate) fn quarantined(&mut self, position: Position, wal: &Wal) {
+        let replayed = self.replay_requests.get(&position.commit_lsn).copied();
+        self.quarantined.extend(wal.event_at(position).or(replayed));
     }
 
     /// Stops expecting an event that the server skipped and that the operator knows about.

@@ -161,7 +161,7 @@ impl World {
                 Output::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
                 Output::Notice(Notice::Quarantined { position, .. }) => {
                     self.faults.count("poison quarantined");
-                    self.oracle.quarantined(self.wal.event_at(position));
+                    self.oracle.quarantined(position, &self.wal);
                 }
                 Output::Notice(Notice::PutBack { reason, .. }) => {
                     self.faults.count("quarantine: row put back");
