@@ -38,7 +38,14 @@ async fn nestjs() -> Result<()> {
 #[tokio::test]
 async fn spring_amqp() -> Result<()> {
     let service = spring_boot::Service::build("Spring AMQP").await?;
-    check_program(|env, database| service.start(env, database.port(), env.queue.url()), plain).await
+    // The process that is killed has one listener. The broker would pass its message from one dead listener to the
+    // next, and so use up the delivery limit. The successor runs as printed.
+    let mut variable = Some(("SPRING_RABBITMQ_LISTENER_SIMPLE_CONCURRENCY", "1"));
+    check_program(
+        |env, database| service.start(env, database.port(), env.queue.url(), variable.take()),
+        plain,
+    )
+    .await
 }
 
 #[tokio::test]
@@ -65,7 +72,7 @@ async fn check(language: Language, heading: &str, encode: fn(&str, &str) -> Mess
 }
 
 async fn check_program(
-    start: impl Fn(&TestEnv, &Link) -> Result<Program>,
+    mut start: impl FnMut(&TestEnv, &Link) -> Result<Program>,
     encode: fn(&str, &str) -> Message,
 ) -> Result<()> {
     let env = TestEnv::for_examples(&[

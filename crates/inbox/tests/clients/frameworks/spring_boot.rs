@@ -29,11 +29,18 @@ impl Service {
         Ok(Self { project, line: Language::Java.example(heading)?.run, port: Port::free()? })
     }
 
-    pub(super) fn start(&self, env: &TestEnv, database_port: u16, amqp_url: &str) -> Result<Program> {
+    pub(super) fn start(
+        &self,
+        env: &TestEnv,
+        database_port: u16,
+        amqp_url: &str,
+        variable: Option<(&str, &str)>,
+    ) -> Result<Program> {
         let url = env.database_url();
         let database = url.rsplit('/').next().unwrap_or_default();
         let mut command = self.project.program(&self.line);
         command
+            .envs(variable)
             .env("SPRING_DATASOURCE_URL", format!("jdbc:postgresql://127.0.0.1:{database_port}/{database}"))
             .env("SPRING_DATASOURCE_USERNAME", &env.role)
             .env("SPRING_DATASOURCE_PASSWORD", PASSWORD)
@@ -73,7 +80,7 @@ async fn check(heading: &str) -> Result<()> {
     let env = TestEnv::for_examples(&[]).await?;
     let servers = env.scope.addresses();
     let broker = Link::start(servers.rabbitmq_port, Protocol::Amqp)?;
-    let mut program = service.start(&env, servers.postgres_port, &broker.through(env.queue.url()))?;
+    let mut program = service.start(&env, servers.postgres_port, &broker.through(env.queue.url()), None)?;
 
     service.wait_line("health/readiness", "HTTP/1.1 200", "").await?;
     broker.refuse().await?;
