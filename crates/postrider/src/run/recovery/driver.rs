@@ -108,6 +108,12 @@ impl Driver {
                  so only `postrider recover` can select the rows"
             );
         }
+        if auto && config.outbox.names.id.is_empty() {
+            warn!(
+                "recover.auto gives recovered events new ids because outbox.id is empty: an inbox cannot recognize \
+                 those that it has already handled"
+            );
+        }
         let new = |source| Self {
             metrics: Some(Arc::clone(metrics)),
             ..Self::new(config, Policy::Run { source, auto })

@@ -53,7 +53,9 @@ async fn recover_sends_events_missed_by_a_dropped_slot() -> Result<()> {
     relay.expect_drain().await?;
     let (found, _) = expect(&env.admin, "recover", 0).await?;
     ensure!(found.contains("nothing to recover"), "{found}");
-    Ok(())
+
+    let automatic = env.program.clone().set("outbox.id", "").set("recover.auto", "true").run()?;
+    automatic.wait_log("recover.auto gives recovered events new ids", LIMIT).await.map(drop)
 }
 
 #[tokio::test]
