@@ -319,7 +319,7 @@ findings! {
     "See [Several outboxes in one database](database.md#several-outboxes-in-one-database)."
 115 PartitionsMove "partitions_move" "warning"
     "A restart of RabbitMQ can move aggregates between [partitions](consumer-queues.md#partitions), because it does not \
-     use Khepri. It is a note if the user may not read the feature flags, which needs the `administrator` tag."
+     use Khepri. It is a note if the user may not read the feature flags."
     "On RabbitMQ 4, run `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
 120 StepFailed "step_failed" "error"
     "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."

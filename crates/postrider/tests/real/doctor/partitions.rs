@@ -85,13 +85,13 @@ mod extended {
             }
 
             let uses_khepri = broker.ctl().eval("catch rabbit_khepri:is_enabled().").await? == "true";
-            assert_eq!(level(&program).await?, if uses_khepri { "none" } else { "warning" });
+            let expected = if uses_khepri { "none" } else { "warning" };
+            assert_eq!(level(&program).await?, expected);
             assert_eq!(level(&program.clone().set("rabbitmq.exchange", "amq.topic")).await?, "none");
 
-            // This tag suffices for the other checks, but not for reading the feature flags.
+            // The check needs no administrator. RabbitMQ 4 shows the feature flags to every management user.
             broker.ctl().run(&["set_user_tags", "guest", "policymaker"]).await?;
-            let is_before_4 = broker.ctl().eval("rabbit_misc:version().").await?.starts_with("\"3.");
-            assert_eq!(level(&program).await?, if is_before_4 { "warning" } else { "note" });
+            assert_eq!(level(&program).await?, expected);
 
             let acknowledged = "rabbitmq_detailed_channel_messages_acked_total{queue='billing.0'} == 3";
             let labels = &wait_series(&prometheus, acknowledged).await?[0]["metric"];
