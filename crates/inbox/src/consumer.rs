@@ -500,5 +500,6 @@ struct StopOnDrop<'a>(&'a Shared);
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.request_stop();
+        self.0.liveness.beats().abort_all();
     }
 }

@@ -149,6 +149,10 @@ impl Connections {
         self.health.set_connections(Some(problem));
     }
 
+    pub(super) fn is_reported(&self) -> bool {
+        self.state().is_reported
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -22,6 +22,9 @@ const SLOW: Duration = Duration::from_secs(1);
 /// `postrider.inbox_heartbeat` allows 20 seconds.
 const INTERVAL: Duration = Duration::from_secs(3);
 
+/// How long a heartbeat may continue after the end of its attempt. One that hangs delays those of later attempts.
+const GRACE: Duration = Duration::from_secs(10);
+
 impl Shared {
     /// Runs an attempt, and cancels it with an error if its connection is dead.
     pub(super) async fn with_heartbeats<T>(
@@ -68,7 +71,6 @@ impl Shared {
                     (seemed_dead, was_unreachable) = (seems_dead, false);
                 }
                 Err(error) => {
-                    tracing::warn!("cannot check for frozen consumers: {}", describe(&*error));
                     let is_unreachable =
                         is_disconnect(&*error) && !connections.driver.pool().is_some_and(Pool::is_exhausted);
                     if was_unreachable && is_unreachable {
@@ -83,8 +85,8 @@ impl Shared {
 
     /// Slow attempts take turns, so that together they need one connection.
     ///
-    /// A heartbeat continues after the end of its attempt, unless the consumer is stopping. Cancelling it would close
-    /// its connection, and replacing that would slow down the next attempt.
+    /// A heartbeat continues after the end of its attempt. Cancelling it would close its connection, and replacing
+    /// that would slow down the next attempt.
     async fn beat_in_task(
         self: &Arc<Self>,
         watched: i32,
@@ -93,17 +95,34 @@ impl Shared {
         let mut last_beat = Arc::clone(&self.liveness.last_beat).lock_owned().await;
         let (mut sender, receiver) = oneshot::channel();
         let shared = Arc::clone(self);
-        tokio::spawn(async move {
+        self.liveness.beats().spawn(async move {
             let unneeded = async {
                 sender.closed().await;
-                shared.stop_requested().await;
+                sleep(GRACE).await;
             };
-            select! {
-                activity = Box::pin(shared.beat(&mut last_beat, watched, backend)) => drop(sender.send(activity)),
-                () = unneeded => {}
+            let result = select! {
+                result = Box::pin(shared.beat(&mut last_beat, watched, backend)) => result,
+                () = unneeded => return,
+            };
+            drop(last_beat);
+            if let Err(error) = &result {
+                tracing::warn!("cannot check for frozen consumers: {}", describe(&**error));
+            }
+            if let Err(Err(_)) = sender.send(result) {
+                Box::pin(shared.check_until_ready()).await;
             }
         });
         receiver.await?
+    }
+
+    /// Only a connection that works clears a reported problem, and an idle consumer would not borrow one.
+    async fn check_until_ready(&self) {
+        while self.connections.is_reported() && !self.is_stopping() {
+            sleep(INTERVAL).await;
+            if let Err(error) = self.check_database().await {
+                tracing::debug!("the database is still unavailable: {}", describe(&*error));
+            }
+        }
     }
 
     async fn beat(

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::types::{ToSql, Type};
 
@@ -21,11 +22,19 @@ pub(super) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 pub(super) struct Liveness {
     /// When a slow attempt last sent a heartbeat.
     pub(super) last_beat: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    beats: Mutex<JoinSet<()>>,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
 }
 
 impl Liveness {
+    /// Returns the tasks of the heartbeats that are still running.
+    pub(super) fn beats(&self) -> MutexGuard<'_, JoinSet<()>> {
+        let mut beats = self.beats.lock().unwrap_or_else(PoisonError::into_inner);
+        while beats.try_join_next().is_some() {}
+        beats
+    }
+
     pub(super) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
         self.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{Consumer, Event, HandleError, HandleSqlx};
+use postrider_inbox::consumer::{Consumer, Event, HandleError, HandleSqlx, NotReady};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Acquire as _, Executor as _, PgPool, Postgres, Transaction};
-use testenv::{Link, Protocol};
+use testenv::{Link, Protocol, Sql};
 
 use super::fixture::{Running, TestEnv, message, sequenced};
 use super::silence::{TIMEOUT, recovers_from_silence};
@@ -101,12 +101,9 @@ async fn slow_handlers_finish_after_one_has_lost_its_session() -> Result<()> {
     env.wait_number("select count(*) from handled", 2).await
 }
 
-/// Replacing the connection would slow the next attempt down, so that it needs a heartbeat too.
-#[tokio::test]
-async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<()> {
-    let env = TestEnv::new("pool late heartbeat").await?;
-    let pool = PgPool::connect(&env.urls.database).await?;
-    let running = Running::start(consumer(&env, &pool));
+/// Handles two messages, while the heartbeat of the first waits for a lock. Returns the session that holds the lock,
+/// and the heartbeat's backend.
+async fn leave_a_heartbeat_waiting(env: &TestEnv, running: &Running) -> Result<(Sql, i64)> {
     running.wait_status(None).await?;
     let blocker = env.scope.connect().await?;
     blocker.batch_execute("begin; lock postrider.inbox_suspect; savepoint handler; lock handled").await?;
@@ -115,12 +112,31 @@ async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<
         where datname = current_database() and wait_event_type = 'Lock' and query like '%inbox_heartbeat%'";
     env.wait_number(&format!("select count(*) {heartbeats}"), 1).await?;
     let backend = env.number(&format!("select pid::bigint {heartbeats}")).await?;
-
     blocker.batch_execute("rollback to handler").await?;
     running.wait("both messages", |counts| counts.handled == 2).await?;
+    Ok((blocker, backend))
+}
+
+/// Replacing the connection would slow the next attempt down, so that it needs a heartbeat too.
+#[tokio::test]
+async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<()> {
+    let env = TestEnv::new("pool late heartbeat").await?;
+    let pool = PgPool::connect(&env.urls.database).await?;
+    let running = Running::start(consumer(&env, &pool));
+    let (blocker, backend) = leave_a_heartbeat_waiting(&env, &running).await?;
     blocker.batch_execute("commit").await?;
     let session = format!("select count(*) from pg_stat_activity where pid = {backend}");
     env.wait_number(&format!("{session} and state <> 'idle'"), 0).await?;
     assert_eq!(env.number(&session).await?, 1, "the heartbeat's connection was closed");
     Ok(())
+}
+
+#[tokio::test]
+async fn an_idle_consumer_becomes_ready_after_its_last_heartbeat_has_failed() -> Result<()> {
+    let env = TestEnv::new("pool failed heartbeat").await?;
+    let pool = PgPool::connect(&env.urls.database).await?;
+    let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
+    let _blocker = leave_a_heartbeat_waiting(&env, &running).await?;
+    running.wait_status(Some(NotReady::Database)).await?;
+    running.wait_status(None).await.map(drop)
 }
