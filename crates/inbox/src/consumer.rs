@@ -494,7 +494,7 @@ impl<C, H> Consumer<C, H> {
     }
 }
 
-/// Changes the status to stopped if the future of [`Consumer::run`] is dropped.
+/// Changes the status to stopped and aborts the heartbeats when the future of [`Consumer::run`] ends or is dropped.
 struct StopOnDrop<'a>(&'a Shared);
 
 impl Drop for StopOnDrop<'_> {

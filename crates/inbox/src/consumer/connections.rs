@@ -149,6 +149,7 @@ impl Connections {
         self.health.set_connections(Some(problem));
     }
 
+    /// Whether the status still has the problem that [`Self::report`] has set.
     pub(super) fn is_reported(&self) -> bool {
         self.state().is_reported
     }

@@ -22,7 +22,8 @@ const SLOW: Duration = Duration::from_secs(1);
 /// `postrider.inbox_heartbeat` allows 20 seconds.
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// How long a heartbeat may continue after the end of its attempt. One that hangs delays those of later attempts.
+/// How long a heartbeat may continue after its attempt has ended. Heartbeats run one at a time, so a heartbeat that
+/// hangs would otherwise delay the heartbeats of later attempts.
 const GRACE: Duration = Duration::from_secs(10);
 
 impl Shared {
@@ -83,10 +84,10 @@ impl Shared {
         }
     }
 
-    /// Slow attempts take turns, so that together they need one connection.
+    /// Sends a heartbeat from a separate task. Heartbeats run one at a time, so they need only one connection.
     ///
-    /// A heartbeat continues after the end of its attempt. Cancelling it would close its connection, and replacing
-    /// that would slow down the next attempt.
+    /// The task continues if the attempt ends first. Cancelling the heartbeat would close its connection, and the next
+    /// attempt could then have to wait for a new connection.
     async fn beat_in_task(
         self: &Arc<Self>,
         watched: i32,
@@ -108,6 +109,7 @@ impl Shared {
             if let Err(error) = &result {
                 tracing::warn!("cannot check for frozen consumers: {}", describe(&**error));
             }
+            // Sending fails if the attempt has ended, and then returns the heartbeat's result.
             if let Err(Err(_)) = sender.send(result) {
                 Box::pin(shared.check_until_ready()).await;
             }
@@ -115,7 +117,10 @@ impl Shared {
         receiver.await?
     }
 
-    /// Only a connection that works clears a reported problem, and an idle consumer would not borrow one.
+    /// Checks the database until the status no longer reports a connection problem.
+    ///
+    /// The problem is cleared when a connection is used successfully. An idle consumer without `retry_for` uses no
+    /// connection, so it would otherwise stay unready until its next message.
     async fn check_until_ready(&self) {
         while self.connections.is_reported() && !self.is_stopping() {
             sleep(INTERVAL).await;

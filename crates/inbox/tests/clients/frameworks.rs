@@ -38,8 +38,9 @@ async fn nestjs() -> Result<()> {
 #[tokio::test]
 async fn spring_amqp() -> Result<()> {
     let service = spring_boot::Service::build("Spring AMQP").await?;
-    // The process that is killed has one listener. The broker would pass its message from one dead listener to the
-    // next, and so use up the delivery limit. The successor runs as printed.
+    // The first process, which the test kills, has only one listener. With eight listeners, the broker could redeliver
+    // the message to each of them as the connection closes, and exceed the delivery limit. The second process uses the
+    // settings from the manual.
     let mut variable = Some(("SPRING_RABBITMQ_LISTENER_SIMPLE_CONCURRENCY", "1"));
     check_program(
         |env, database| service.start(env, database.port(), env.queue.url(), variable.take()),

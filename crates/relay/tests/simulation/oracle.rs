@@ -31,7 +31,7 @@ pub(crate) struct Oracle {
     first: BTreeSet<Event>,
     /// The replayed events, each with its replay.
     replayed: BTreeMap<Event, u32>,
-    /// The replayed events, by the commit of their request.
+    /// Maps the commit LSN of each replay request to the event that it replays.
     replay_requests: BTreeMap<Lsn, Event>,
     /// The cancelled replays, each with the end of its request, or with `None` once the relay must know that request.
     cancelled_replays: BTreeMap<u32, Option<Lsn>>,

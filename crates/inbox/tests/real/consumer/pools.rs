@@ -101,8 +101,8 @@ async fn slow_handlers_finish_after_one_has_lost_its_session() -> Result<()> {
     env.wait_number("select count(*) from handled", 2).await
 }
 
-/// Handles two messages, while the heartbeat of the first waits for a lock. Returns the session that holds the lock,
-/// and the heartbeat's backend.
+/// Lets the consumer handle two messages while a heartbeat waits for a lock. Returns the session that holds the lock
+/// and the process id of the heartbeat's session.
 async fn leave_a_heartbeat_waiting(env: &TestEnv, running: &Running) -> Result<(Sql, i64)> {
     running.wait_status(None).await?;
     let blocker = env.scope.connect().await?;
@@ -117,7 +117,8 @@ async fn leave_a_heartbeat_waiting(env: &TestEnv, running: &Running) -> Result<(
     Ok((blocker, backend))
 }
 
-/// Replacing the connection would slow the next attempt down, so that it needs a heartbeat too.
+/// If the connection were closed, opening a new one would delay the next attempt. That attempt could then be slow
+/// enough to need a heartbeat too, and the consumer would never regain its speed.
 #[tokio::test]
 async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<()> {
     let env = TestEnv::new("pool late heartbeat").await?;
