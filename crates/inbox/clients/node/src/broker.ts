@@ -48,6 +48,11 @@ export class Queue {
     this.sources = partitions ? prioritised(name, partitions) : [[name, {}]];
   }
 
+  /** What the URLs ask for in vain. */
+  get warnings(): string[] {
+    return this.brokers.flatMap(({ warnings }) => warnings);
+  }
+
   /** Subscribes until `use` ends. */
   subscribe(
     reporter: Reporter,

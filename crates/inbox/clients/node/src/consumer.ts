@@ -79,6 +79,7 @@ export async function consume<T>(
   const [database, pool] = open(options, true);
   const runner = new Runner(inbox, database, options, workers);
   const { reporter } = runner;
+  for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);
   const { watchdog } = runner.calls;
   const health = new Health(options.status ?? new Status(), reporter.metrics);
   reporter.health = health;

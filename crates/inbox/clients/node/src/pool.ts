@@ -22,6 +22,11 @@ export class Pool {
 
   constructor(private readonly target: DatabaseTarget) {}
 
+  /** What the URL asks for in vain. */
+  get warnings(): string[] {
+    return this.target.warnings ?? [];
+  }
+
   readonly transaction: Source<ClientBase> = async (work, session) => {
     const client = this.idle.pop() ?? (await this.connect(session));
     session.attach({ client, discard: () => this.discard(client) });

@@ -68,6 +68,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     [this.pool, this.signal] = [pool, options.signal];
     this.inbox = asInbox(inbox);
     this.runner = new Runner(this.inbox, database, options);
+    for (const line of pool.warnings) this.runner.reporter.warn(line);
   }
 
   /**

@@ -10,9 +10,22 @@ import { parseAmqpUrls, parseDatabaseUrl } from '../dist/urls.js';
 const table = JSON.parse(readFileSync(new URL('../../../tests/urls.json', import.meta.url)));
 for (const name of Object.keys(process.env)) if (name.startsWith('PG')) delete process.env[name];
 
-/** @type {(rows: any[], parse: (url: string) => any, check: (parsed: any, row: any) => void) => void} */
-function run(rows, parse, check) {
-  for (const row of rows) {
+/** What the library must go on refusing, although it ignores the same parameters elsewhere. */
+const REFUSED = {
+  postgres: [
+    { url: 'postgres://app:s3cret@/shop?hostaddr=127.0.0.1', refused: 'hostaddr' },
+    { url: 'postgres://app:s3cret@%2Frun/shop?requirepeer=postgres', refused: 'requirepeer' },
+    { url: 'postgres://app:s3cret@db/shop?requiressl=1', refused: 'requiressl' },
+    { url: 'postgres://app:s3cret@db/shop?sslmode=require&sslcrl=root.crl', refused: 'sslcrl' },
+    { url: 'postgres://app:s3cret@db/shop?sslcertmode=require', refused: 'sslcertmode' },
+  ],
+  amqp: [],
+};
+
+/** @type {(kind: 'postgres' | 'amqp', parse: (url: string) => any, check: (parsed: any, row: any) => void) => void} */
+function run(kind, parse, check) {
+  const tolerated = table.tolerated[kind].filter((row) => row.libraries.includes('typescript'));
+  for (const row of [...table[kind], ...tolerated, ...REFUSED[kind]]) {
     test(row.url, () => {
       let parsed;
       try {
@@ -26,12 +39,16 @@ function run(rows, parse, check) {
         return;
       }
       assert.equal(row.refused, undefined);
+      const warnings = [parsed].flat().flatMap((it) => it.warnings);
+      assert.doesNotMatch(warnings.join(), /s3cret/);
+      if (row.warns) assert.ok(warnings.join().includes(row.warns), warnings.join());
+      else if (!row.may_refuse) assert.deepEqual(warnings, []);
       check(parsed, row);
     });
   }
 }
 
-run(table.postgres, parseDatabaseUrl, (target, { hosts, user, password, database, options = {} }) => {
+run('postgres', parseDatabaseUrl, (target, { hosts, user, password, database, options = {} }) => {
   const all = target.hosts.map((host) => new pg.Client(host).connectionParameters);
   assert.deepEqual(
     all.map((it) => [it.host, it.port, it.user, it.password, it.database]),
@@ -49,7 +66,7 @@ run(table.postgres, parseDatabaseUrl, (target, { hosts, user, password, database
   for (const [name, value] of Object.entries(options)) assert.equal(actual[name], value, name);
 });
 
-run(table.amqp, parseAmqpUrls, (brokers, row) => {
+run('amqp', parseAmqpUrls, (brokers, row) => {
   const actual = brokers.map(({ address, servername }) => ({
     host: address.hostname,
     port: address.port,

@@ -24,7 +24,9 @@ MALFORMED = {
 
 class Urls(unittest.TestCase):
     def check(self, kind: str, read: Callable[[str], Any], compare: Callable[[Any, Any], None]) -> None:
-        for case in CASES[kind] + [{"url": url, "refused": text} for url, text in MALFORMED[kind].items()]:
+        tolerated = [case for case in CASES["tolerated"][kind] if "python" in case["libraries"]]
+        malformed = [{"url": url, "refused": text} for url, text in MALFORMED[kind].items()]
+        for case in CASES[kind] + tolerated + malformed:
             with self.subTest(case["url"]):
                 try:
                     meaning = read(case["url"])
