@@ -17,6 +17,15 @@ pub struct Pooler {
 impl Pooler {
     /// Starts pgbouncer for the server on `server_port`. `ignored` sets `ignore_startup_parameters`.
     pub async fn start(server_port: u16, user: &str, password: &str, ignored: &str) -> Result<Self> {
+        Self::launch(server_port, user, password, &format!("ignore_startup_parameters = {ignored}")).await
+    }
+
+    /// Starts pgbouncer with at most `size` server connections for each database.
+    pub async fn with_size(server_port: u16, user: &str, password: &str, size: usize) -> Result<Self> {
+        Self::launch(server_port, user, password, &format!("default_pool_size = {size}")).await
+    }
+
+    async fn launch(server_port: u16, user: &str, password: &str, setting: &str) -> Result<Self> {
         let program = binaries::pgbouncer().context("find pgbouncer: run `cargo xtask install`")?;
         let work_dir = WorkDir::create("pgbouncer", Account::find("postgres")?)?;
         let port = Port::free()?;
@@ -24,7 +33,7 @@ impl Pooler {
         let settings = format!(
             "[databases]\n* = host=127.0.0.1 port={server_port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
              listen_port = {}\nunix_socket_dir =\nauth_type = trust\nauth_file = {}\npool_mode = transaction\n\
-             server_round_robin = 1\nignore_startup_parameters = {ignored}\n",
+             server_round_robin = 1\n{setting}\n",
             port.number(),
             users.display()
         );
