@@ -15,6 +15,7 @@ import { describe } from './errors';
 import { asInbox, type Inbox } from './inbox';
 import { Job } from './job';
 import type { Deferring } from './options';
+import { nestedAdapters } from './orms';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
 import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
@@ -76,7 +77,13 @@ export async function consume<T>(
   }
   const queue = new Queue(options.amqpUrl, options.queue, new Scheduler(options).prefetch, partitions);
   const inbox = asInbox(name);
-  const [database, pool] = open(options, true);
+  if (options.database && nestedAdapters.has(options.database)) {
+    throw new TypeError(
+      "give the adapter the ORM's client, not a transaction: all messages would share its connection. " +
+        'In a test, use a Processor, or deliver() of postrider/testing',
+    );
+  }
+  const [database, pool] = open(options);
   const runner = new Runner(inbox, database, options, workers);
   const { reporter } = runner;
   for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);

@@ -13,6 +13,10 @@ export interface Queryable {
  */
 export type Database<T> = (work: (transaction: T, sql: Queryable) => Promise<void>) => Promise<unknown>;
 
+/** What the helpers accept as a transaction. */
+export const ACCEPTED =
+  'a pg client, a transaction of Prisma or Drizzle, or a Queryable, whose query(text, values) resolves to { rows }';
+
 /** A query for at most one value. Its parameters are text, which every driver can send. */
 export type Statement = [text: string, values?: (string | null)[]];
 
@@ -27,7 +31,9 @@ export async function fetch(
     rows = await sql.send(setup, text, values);
   } else {
     for (const statement of setup) await sql.query(statement, []);
-    ({ rows } = await sql.query(text, values));
+    rows = (await sql.query(text, values))?.rows;
+    // Other libraries have a method of this name too.
+    if (rows == null) throw new TypeError(`expected ${ACCEPTED}, got ${sql.constructor?.name}`);
   }
   return String(Object.values(rows[0] ?? {})[0] ?? '');
 }
@@ -54,7 +60,9 @@ export function sqlstate(error: unknown, depth = 0): string {
   if (code === 'P2034') return '40001'; // Prisma's code for a serialization failure or a deadlock.
   // Node.js and Prisma use `code` for their own errors too. Prisma 6 has the SQLSTATE in `meta.code`.
   const own = originalCode ?? (severity ? code : (meta as { code?: unknown } | undefined)?.code);
-  return typeof own === 'string' ? own : sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
+  // The errors of Prisma 8 have a severity too, but a longer code.
+  if (typeof own === 'string' && !own.includes('.')) return own;
+  return sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
 }
 
 /** Whether the database refused a message's own id or sequence number, so that waiting does not help. */

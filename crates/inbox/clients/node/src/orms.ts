@@ -3,9 +3,10 @@
 import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
 import { ignore, noteBorrowed } from './borrowing';
-import type { Database, Queryable } from './database';
+import { ACCEPTED, type Database, type Queryable, sqlstate } from './database';
 import { unexpected, withoutValues } from './errors';
 import { RETURNED, withClient } from './lending';
+import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -16,25 +17,44 @@ interface DrizzleTransaction {
 }
 
 /** A pg client, the transaction of Prisma or Drizzle, or a `Queryable` around that of another ORM. */
-export type Transaction = Queryable | PrismaTransaction | DrizzleTransaction;
+export type Transaction = Queryable | PrismaTransaction | Prisma8Transaction | DrizzleTransaction;
 
 /** Prisma limits a transaction to 5 seconds by default. This is the longest time that a timer accepts. */
 const NO_TIMEOUT = 2 ** 31 - 1;
+
+const DRIZZLE_CLASS = Symbol.for('drizzle:entityKind');
 
 const ENDED = 'the transaction has ended';
 
 /** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
 export const nestedAdapters = new WeakSet<object>();
 
-/** Runs handlers in Prisma's interactive transactions, without a time limit unless `timeout` sets one. */
+/** Runs handlers in the transactions of Prisma 8, without a time limit unless `timeout` sets one. */
+export function withPrisma<T extends Prisma8Transaction>(
+  client: Prisma8Transaction & { transaction(work: (transaction: T) => Promise<void>): Promise<unknown> },
+  options?: { timeout?: number | undefined },
+): Database<T>;
+/** Runs handlers in the interactive transactions of Prisma 7 or earlier, likewise. */
 export function withPrisma<T extends PrismaTransaction>(
   client: { $transaction(work: (transaction: T) => Promise<void>, options: object): Promise<unknown> },
+  options?: { maxWait?: number | undefined; timeout?: number | undefined },
+): Database<T>;
+export function withPrisma<T extends Transaction>(
+  client: object,
   { timeout = NO_TIMEOUT, maxWait = 10_000 } = {},
 ): Database<T> {
-  if (typeof client?.$transaction !== 'function') throw unexpected('a PrismaClient', client);
+  const kind = kindOf(client);
+  const isNested = (kind === 'prisma' || kind === 'prisma8') && !isClient(client as Transaction);
+  // Prisma 8 accepts no options for a savepoint.
+  const [method, options] =
+    kind === 'prisma8'
+      ? ['transaction', isNested ? undefined : { timeout }]
+      : ['$transaction', { timeout, maxWait }];
+  if (typeof Object(client)[method] !== 'function')
+    throw unexpected('a PrismaClient or a client of Prisma 8', client);
   const adapter: Database<T> = (work) =>
-    client.$transaction((tx) => work(tx, asQueryable(tx)), { timeout, maxWait });
-  if ('$queryRawUnsafe' in client && Object(client).$connect === undefined) nestedAdapters.add(adapter);
+    Object(client)[method]((tx: T) => work(tx, asQueryable(tx)), options);
+  if (isNested) nestedAdapters.add(adapter);
   return adapter;
 }
 
@@ -43,7 +63,9 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
   transaction(work: (transaction: T) => Promise<void>): Promise<unknown>;
   $client?: unknown;
 }): Database<T> {
-  if (typeof database?.transaction !== 'function') throw unexpected('the result of drizzle()', database);
+  if (typeof database?.transaction !== 'function' || isPrisma8(database)) {
+    throw unexpected('the result of drizzle()', database);
+  }
   // withReplicas() opens its transactions on the primary.
   const primary = (database as { $primary?: typeof database }).$primary ?? database;
   const pool = primary.$client;
@@ -89,24 +111,47 @@ async function withoutLeak<D extends object>(database: D, run: (view: D) => Prom
   }
 }
 
+/** `execute` stands for an object that only has Drizzle's method, such as a wrapper around its transaction. */
+function kindOf(value: unknown): 'prisma' | 'prisma8' | 'drizzle' | 'queryable' | 'execute' | undefined {
+  const has = (method: string) => typeof Object(value)[method] === 'function';
+  if (has('$queryRawUnsafe')) return 'prisma';
+  if (isPrisma8(value)) return 'prisma8';
+  if (has('execute') && Object(value).constructor?.[DRIZZLE_CLASS]) return 'drizzle';
+  if (has('query')) return 'queryable';
+  return has('execute') ? 'execute' : undefined;
+}
+
 export function asQueryable(transaction: Transaction): Queryable {
-  const methods: Record<string, unknown> = Object(transaction);
-  if (!['$queryRawUnsafe', 'execute', 'query'].some((name) => typeof methods[name] === 'function')) {
-    throw unexpected('a pg client, a transaction of Prisma or Drizzle, or a Queryable', transaction);
+  switch (kindOf(transaction)) {
+    case 'queryable':
+      return transaction as Queryable;
+    case 'prisma':
+      return prismaQueryable(transaction as PrismaTransaction);
+    case 'prisma8':
+      return prisma8Queryable(transaction as Prisma8Transaction);
+    case 'drizzle':
+      return drizzleQueryable(transaction as DrizzleTransaction);
+    case 'execute':
+      return presumablyDrizzle(transaction as DrizzleTransaction);
+    default:
+      throw unexpected(ACCEPTED, transaction);
   }
-  if ('$queryRawUnsafe' in transaction) {
-    return {
-      async query(text, values) {
-        try {
-          return { rows: (await transaction.$queryRawUnsafe(text, ...values)) as unknown[] };
-        } catch (cause) {
-          // Prisma sends no statement for a transaction that is closed.
-          throw Object(cause).code === 'P2028' ? new Error(ENDED, { cause }) : cause;
-        }
-      },
-    };
-  }
-  if (!('execute' in transaction)) return transaction;
+}
+
+function prismaQueryable(transaction: PrismaTransaction): Queryable {
+  return {
+    async query(text, values) {
+      try {
+        return { rows: (await transaction.$queryRawUnsafe(text, ...values)) as unknown[] };
+      } catch (cause) {
+        // Prisma sends no statement for a transaction that is closed.
+        throw Object(cause).code === 'P2028' ? new Error(ENDED, { cause }) : cause;
+      }
+    },
+  };
+}
+
+function drizzleQueryable(transaction: DrizzleTransaction): Queryable {
   return {
     async query(text, values) {
       // Drizzle's `sql` would build this object, but bundlers fail on an import of a package that is not installed.
@@ -124,24 +169,50 @@ export function asQueryable(transaction: Transaction): Queryable {
   };
 }
 
-/**
- * Whether each statement commits at once. Clients of older pg versions do not report their status.
- *
- * @throws if the object stands for a transaction that has ended.
- */
-export function autocommits(transaction: Transaction): boolean {
-  asQueryable(transaction); // Throws for an unknown type.
-  if (hasEnded(transaction)) throw new Error(`${ENDED}: use it before it commits or rolls back`);
-  const has = transaction as { $connect?: unknown; rollback?: unknown; getTransactionStatus?(): unknown };
-  if ('$queryRawUnsafe' in transaction) return has.$connect !== undefined;
-  if ('execute' in transaction) return has.rollback === undefined;
-  return 'idleCount' in transaction || has.getTransactionStatus?.() === 'I';
+/** An error that comes from neither Drizzle nor the database shows that the object belongs to another library. */
+function presumablyDrizzle(transaction: DrizzleTransaction): Queryable {
+  const sql = drizzleQueryable(transaction);
+  return {
+    query: (text, values) =>
+      sql.query(text, values).catch((cause) => {
+        if (sqlstate(cause) || 'params' in Object(cause)) throw cause;
+        throw Object.assign(unexpected(ACCEPTED, transaction), { cause });
+      }),
+  };
 }
 
-/** Recognises a handler's connection and Drizzle's transaction. A plain pg client stands for no transaction. */
+/**
+ * Whether each statement commits at once.
+ *
+ * @throws if the object is of an unknown type, or stands for a transaction that has ended.
+ */
+export function autocommits(transaction: Transaction): boolean {
+  if (!kindOf(transaction)) throw unexpected(ACCEPTED, transaction);
+  if (hasEnded(transaction)) throw new Error(`${ENDED}: use it before it commits or rolls back`);
+  return isClient(transaction);
+}
+
+/** Whether the object is known to be outside a transaction. Clients of older pg versions do not report that. */
+function isClient(transaction: Transaction): boolean {
+  const members = Object(transaction);
+  switch (kindOf(transaction)) {
+    case 'prisma':
+      return members.$connect !== undefined;
+    case 'prisma8':
+      return members.invalidated === undefined;
+    case 'drizzle':
+      return members.rollback === undefined;
+    default:
+      return 'idleCount' in members || members.getTransactionStatus?.() === 'I';
+  }
+}
+
+/** Recognises a handler's connection and an ORM's transaction. A plain pg client stands for no transaction. */
 function hasEnded(transaction: Transaction): boolean {
-  if ('$queryRawUnsafe' in transaction) return false;
-  const isDrizzle = 'execute' in transaction && 'rollback' in transaction;
+  const kind = kindOf(transaction);
+  if (kind === 'prisma') return false; // Its next statement tells.
+  if (kind === 'prisma8') return Object(transaction).invalidated === true;
+  const isDrizzle = kind === 'drizzle' && 'rollback' in transaction;
   const client = Object(isDrizzle ? Object(transaction).session?.client : transaction);
   const returned: boolean | undefined = client[RETURNED];
   return returned || ((isDrizzle || returned === false) && client.getTransactionStatus?.() === 'I');

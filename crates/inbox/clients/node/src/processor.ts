@@ -28,16 +28,11 @@ export interface DatabaseOptions<T> extends AttemptOptions {
 export type AnyOptions<T> = Settings & { databaseUrl?: string; database?: Database<T> };
 
 /** Returns the source of transactions that the options name, and the library's pool, which may stay unused. */
-export function open<T>(options: AnyOptions<T>, isConcurrent: boolean): [Source<T>, Pool] {
+export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
   const { database, databaseUrl } = options;
   if (!database === !databaseUrl) throw new TypeError('either databaseUrl or database is required');
   if (database && typeof database !== 'function') {
     throw unexpected('withPrisma(client), withDrizzle(db) or another Database', database);
-  }
-  if (database && isConcurrent && nestedAdapters.has(database)) {
-    throw new TypeError(
-      "give the adapter the ORM's client, not a transaction: all messages would share its connection",
-    );
   }
   const pool = new Pool(databaseUrl ? parseDatabaseUrl(databaseUrl) : { hosts: [] });
   return [database ? borrowing(database) : (pool.transaction as Source<T>), pool];
@@ -52,6 +47,8 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
   private readonly runner: Runner<T>;
   private readonly pool: Pool;
   private readonly signal?: AbortSignal;
+  /** Whether `database` was made from a test's transaction, so that retries have no connection of their own. */
+  private readonly isNested: boolean;
   private lastCall: Promise<unknown> = Promise.resolve();
   private retrying = false;
 
@@ -64,8 +61,9 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     options: (Deferring<ProcessorOptions> | Deferring<DatabaseOptions<T>>) & { retryForMs: R },
   );
   constructor(inbox: Inbox | string, options: AnyOptions<T>) {
-    const [database, pool] = open(options, options.retryForMs != null);
+    const [database, pool] = open(options);
     [this.pool, this.signal] = [pool, options.signal];
+    this.isNested = options.database !== undefined && nestedAdapters.has(options.database);
     this.inbox = asInbox(inbox);
     this.runner = new Runner(this.inbox, database, options);
     for (const line of pool.warnings) this.runner.reporter.warn(line);
@@ -105,12 +103,16 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
    * second. It logs database errors instead of rejecting, and returns 0 while an earlier call is still running.
    */
   async runDue(handler: Handler<T>): Promise<number> {
-    if (!this.runner.retries) throw new TypeError('runDue needs the option retryForMs');
+    const { retries } = this.runner;
+    if (!retries) throw new TypeError('runDue needs the option retryForMs');
     if (this.retrying) return 0;
     this.retrying = true;
-    try {
+    const run = async () => {
       await this.runner.warnOfStranded();
-      return await this.runner.retries.runDue(handler, this.signal);
+      return retries.runDue(handler, this.signal);
+    };
+    try {
+      return await (this.isNested ? this.enqueue(run) : run());
     } finally {
       this.retrying = false;
     }

@@ -1,11 +1,11 @@
-// Tests an adapter in the project of its example. Needs ORM, and DATABASE_URL with the inbox and `report`.
+// Tests an adapter in the project of its example. Needs ORM, and DATABASE_URL with the outbox, the inbox and `report`.
 
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import pg from 'pg';
-import { cancel, claim, emit, Processor, withDrizzle, withPrisma } from 'postrider';
+import { cancel, claim, consume, emit, Processor, withDrizzle, withPrisma } from 'postrider';
 
 const connectionString = process.env.DATABASE_URL;
 const pool = new pg.Pool({ connectionString });
@@ -35,6 +35,26 @@ async function prisma() {
 }
 
 /** @returns {Promise<Orm>} */
+async function prisma8() {
+  const { default: postgres } = await import('@prisma/orm-postgres/runtime');
+  const { contract } = await import('./contract.mjs');
+  const db = postgres({
+    contract,
+    url: connectionString,
+    transactionOptions: { isolationLevel: 'Serializable' },
+  });
+  after(() => db.close());
+  return {
+    database: withPrisma(db),
+    onPool: (own) => withPrisma(postgres({ contract, pg: own })),
+    query: async (tx, text) => {
+      const columns = text.includes(' as seen') ? { seen: 'pg/int4@1' } : { id: 'pg/text@1' };
+      return tx.query(tx.raw.sql([text]).returnsRow(columns).build());
+    },
+  };
+}
+
+/** @returns {Promise<Orm>} */
 async function drizzle() {
   const options = '-c default_transaction_isolation=serializable';
   const orm = await import('drizzle-orm/node-postgres');
@@ -49,7 +69,8 @@ async function drizzle() {
   };
 }
 
-const { database, onPool, query } = await (process.env.ORM === 'prisma' ? prisma() : drizzle());
+const { database, onPool, query } = await { prisma, prisma8, drizzle }[process.env.ORM]();
+const isPrisma = process.env.ORM !== 'drizzle';
 const options = { database, attempts: 2, logger: { warn() {} } };
 const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
 const counter = async () => Number((await pool.query('select counter from report')).rows[0].counter);
@@ -110,7 +131,7 @@ test('a failed message is deferred and retried', async () => {
   assert.equal(await counter(), before + 1);
 });
 
-test('a connection that is lost at BEGIN goes back', { skip: process.env.ORM === 'prisma' }, async () => {
+test('a connection that is lost at BEGIN goes back', { skip: isPrisma }, async () => {
   const small = new pg.Pool({ connectionString, max: 1 });
   small.once('acquire', (client) => client.connection.stream.destroy());
   const db = (await import('drizzle-orm/node-postgres')).drizzle(small);
@@ -128,14 +149,58 @@ test('a wrong argument is named', async () => {
     assert.throws(() => withPrisma(wrong), /expected a PrismaClient/);
     assert.throws(() => withDrizzle(wrong), /expected the result of drizzle/);
   }
+  // These have the methods of pg and Drizzle, but another meaning.
+  for (const other of [{ query: async () => [] }, { execute: async (text) => text.trim() }]) {
+    await assert.rejects(emit(other, event), /^TypeError: expected a pg client/);
+  }
   assert.throws(() => new Processor('c', { database: pool }), /expected withPrisma/);
 });
 
-test('an adapter around a transaction is refused, because retries would share its connection', async () => {
-  await database(async (tx) => {
-    const nested = process.env.ORM === 'prisma' ? withPrisma(tx) : withDrizzle(tx);
-    assert.throws(() => new Processor('c', { database: nested, retryForMs: 1 }), /not a transaction/);
+test('a processor works in the transaction of a test, and a loop refuses it', async () => {
+  const [before, rollback] = [await counter(), new Error('the test has ended')];
+  // The library's short transactions cannot change the isolation level of the test's.
+  const run = onPool(pool)(async (tx) => {
+    const nested = { ...options, database: isPrisma ? withPrisma(tx) : withDrizzle(tx), retryForMs: 60_000 };
+    const loop = consume('c', assert.fail, {
+      ...nested,
+      queue: 'q',
+      amqpUrl: 'amqp://127.0.0.1',
+      signal: AbortSignal.abort(),
+    });
+    await assert.rejects(loop, /not a transaction.*deliver\(\)/);
+
+    const processor = new Processor('nested', nested);
+    const increment = (_, inner) => query(inner, 'update report set counter = counter + 1 returning id');
+    const fail = (_, inner) => increment(_, inner).then(() => Promise.reject(new Error('down')));
+    assert.equal(await processor.process(message('failing'), fail), 'deferred');
+    await query(
+      tx,
+      "select postrider.inbox_retry(number)::text as id from postrider.inbox_deferred where consumer = 'nested'",
+    );
+    const both = [processor.runDue(increment), processor.process(message('sound'), increment)];
+    assert.deepEqual(await Promise.all(both), [1, 'process']);
+    assert.deepEqual(await query(tx, 'select counter::int as seen from report'), [{ seen: before + 2 }]);
+    throw rollback;
   });
+  await assert.rejects(run, rollback);
+  assert.equal(await counter(), before);
+});
+
+test("emit does not warn in the ORM's transaction", async (t) => {
+  const warning = t.mock.method(process, 'emitWarning', () => {});
+  const event = {
+    aggregateType: 'o',
+    aggregateId: 1,
+    eventType: 'placed',
+    payload: { text: "'$1" },
+    routingKey: null,
+  };
+  let id;
+  await database(async (tx) => {
+    id = await emit(tx, event);
+  });
+  const { rows } = await pool.query('select payload from postrider.outbox where id = $1', [id]);
+  assert.deepEqual([rows, warning.mock.callCount()], [[{ payload: event.payload }], 0]);
 });
 
 test('the error of a failed emit has no payload', async () => {

@@ -6,7 +6,7 @@ use testenv::{Link, Protocol};
 use super::round_trips;
 use crate::adapters::Adapter;
 use crate::env::{TestEnv, message};
-use crate::project::{Language, Project, run};
+use crate::project::{Example, Language, Project, run};
 
 /// Makes the handler fail twice after it has written through the ORM, and then meet a serialization failure.
 const FAIL_TWICE: &str = "
@@ -58,12 +58,32 @@ async fn check(name: &str, requests: usize) -> Result<()> {
 
     // The tests of the other adapters run with their packages, which can afford to install the ORM.
     if adapter.language == Language::TypeScript {
-        let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
-        let env = TestEnv::new().await?;
-        tests.env("ORM", name).env("DATABASE_URL", env.database_url());
-        run(tests).await?;
+        check_typescript_adapter(&project, name).await?;
     }
     Ok(())
+}
+
+/// The scenarios with traffic use Prisma 7, which borrows from the same kind of pool.
+#[tokio::test]
+async fn prisma8() -> Result<()> {
+    let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
+    let project = Project::build(Language::TypeScript, "prisma8", example).await?;
+    check_example(&project, 6).await?;
+    check_typescript_adapter(&project, "prisma8").await
+}
+
+async fn check_typescript_adapter(project: &Project, name: &str) -> Result<()> {
+    let mut tests = project.shell(r#"cp "$CLIENTS/node/tests/orms.mjs" . && node orms.mjs"#);
+    let env = TestEnv::new().await?;
+    env.admin.batch_execute(include_str!("../../../../../sql/schema.sql")).await?;
+    env.execute(
+        "grant select, insert on postrider.outbox to ROLE;
+        grant select on postrider.inbox_deferred to ROLE;
+        grant execute on all functions in schema postrider to ROLE",
+    )
+    .await?;
+    tests.env("ORM", name).env("DATABASE_URL", env.database_url());
+    run(tests).await
 }
 
 /// Takes a built example through failures and a lost connection, and counts its requests for one message.
