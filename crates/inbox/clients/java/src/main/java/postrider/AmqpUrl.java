@@ -60,25 +60,32 @@ final class AmqpUrl {
                 }
                 factory.setConnectionTimeout(Integer.parseInt(value));
             }
-            case "auth_mechanism" -> factory.setSaslConfig(switch (value.toLowerCase(Locale.ROOT)) {
-                case "plain", "amqplain" -> DefaultSaslConfig.PLAIN;
-                case "external" -> DefaultSaslConfig.EXTERNAL;
-                default -> throw new IllegalArgumentException("the URL's auth_mechanism must be plain or external");
-            });
-            case "server_name_indication" -> {
-                if (!value.equals(factory.getHost())) {
-                    throw new IllegalArgumentException(
-                            "server_name_indication must be the URL's host: pass a ConnectionFactory for another name");
+            case "auth_mechanism" -> {
+                switch (value.toLowerCase(Locale.ROOT)) {
+                    case "plain", "amqplain" -> factory.setSaslConfig(DefaultSaslConfig.PLAIN);
+                    case "external" -> factory.setSaslConfig(DefaultSaslConfig.EXTERNAL);
+                    default -> ignore(name);
                 }
             }
-            case "cacertfile", "certfile", "keyfile", "verify" -> {
-                if (factory.isSSL() && !(name.equals("verify") && value.equals("verify_peer"))) {
-                    throw new IllegalArgumentException("Java does not support this " + name
-                            + " in an AMQP URL: set the javax.net.ssl properties instead, or pass a ConnectionFactory");
+            case "cacertfile" -> {
+                // Ignoring it would trust more authorities than the URL does.
+                if (factory.isSSL()) {
+                    throw new IllegalArgumentException("Java does not support cacertfile in an AMQP URL:"
+                            + " set the javax.net.ssl properties instead, or pass a ConnectionFactory");
                 }
             }
-            default -> System.getLogger("postrider").log(Level.WARNING, "the AMQP URL's parameter " + name
-                    + " has no effect in Java");
+            default -> {
+                // The certificate is always verified, against the URL's host.
+                boolean isMet = name.equals("verify") && value.equals("verify_peer")
+                        || name.equals("server_name_indication") && value.equals(factory.getHost());
+                if (!isMet) {
+                    ignore(name);
+                }
+            }
         }
+    }
+
+    private static void ignore(String name) {
+        System.getLogger("postrider").log(Level.WARNING, "the AMQP URL's parameter " + name + " has no effect in Java");
     }
 }

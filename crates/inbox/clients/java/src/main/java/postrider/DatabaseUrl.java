@@ -9,10 +9,10 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Set;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
+import org.postgresql.Driver;
 import org.postgresql.PGProperty;
 import org.postgresql.ds.PGSimpleDataSource;
 
@@ -28,16 +28,14 @@ final class DatabaseUrl {
             "load_balance_hosts", "loadBalanceHosts", "keepalives", "tcpKeepAlive", "gssencmode", "gssEncMode",
             "channel_binding", "channelBinding", "require_auth", "requireAuth", "sslnegotiation", "sslNegotiation",
             "krbsrvname", "kerberosServerName");
+    /** The driver's values for libpq's. Others are ignored, such as those that would lead a consumer to a standby. */
     private static final Map<String, Map<String, String>> VALUES = Map.of(
-            "target_session_attrs", Map.of("any", "any", "read-write", "primary", "primary", "primary",
-                    "read-only", "secondary", "standby", "secondary", "prefer-standby", "preferSecondary"),
+            "target_session_attrs", Map.of("any", "any", "read-write", "primary", "primary", "primary"),
             "load_balance_hosts", Map.of("disable", "false", "random", "true"),
-            "keepalives", Map.of("0", "false", "1", "true"),
-            "sslmode", Stream.of("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-                    .collect(Collectors.toMap(mode -> mode, mode -> mode)));
-    /** Ignoring one of these would lead to another server, or to a weaker connection. */
-    private static final Set<String> ESSENTIAL = Set.of("hostaddr", "channel_binding", "require_auth", "requiressl",
-            "requirepeer", "sslcrl", "sslcrldir", "sslcertmode", "ssl_min_protocol_version");
+            "keepalives", Map.of("0", "false", "1", "true"));
+    /** From the weakest to the strongest. */
+    private static final List<String> SSL_MODES =
+            List.of("disable", "allow", "prefer", "require", "verify-ca", "verify-full");
 
     private DatabaseUrl() {}
 
@@ -51,13 +49,26 @@ final class DatabaseUrl {
         given.put("user", parts.user());
         given.put("password", parts.password());
         given.put("dbname", decode(parts.path(), isJdbc));
-        parts.query().forEach((name, value) -> given.put(name, decode(value, isJdbc || name.equals("options"))));
+        parts.query().forEach((name, value) -> given.put(name, decode(value, true)));
         given.values().removeIf(Objects::isNull);
 
+        boolean hasHost = given.containsKey("host") || !parts.hosts().matches("(:.*)?");
         var servers = servers(parts.hosts(), given.remove("host"), given.remove("port"));
-        var base = "jdbc:postgresql://" + String.join(",", servers) + "/" + encode(given.remove("dbname")) + "?";
+        var database = encode(given.remove("dbname"));
+        var sslMode = sslMode(given);
         var properties = new HashMap<>(DEFAULTS);
-        given.forEach((name, value) -> translate(name, value, properties));
+        given.forEach((name, value) -> {
+            var translated = translate(name, value);
+            if (translated != null) {
+                properties.put(NAMES.getOrDefault(name, name), translated);
+            } else if (isEssential(name, value.toLowerCase(Locale.ROOT), hasHost, sslMode)) {
+                throw new IllegalArgumentException("the JDBC driver does not support this " + name
+                        + ": remove it from the URL, or pass a DataSource");
+            } else {
+                System.getLogger("postrider").log(Level.WARNING,
+                        "the database URL's parameter " + name + " has no effect in Java");
+            }
+        });
         if (!isJdbc && properties.containsKey("sslrootcert")) {
             properties.replace("sslmode", "require", "verify-ca"); // libpq uses a CA that it is given.
         }
@@ -69,8 +80,12 @@ final class DatabaseUrl {
         var source = new PGSimpleDataSource();
         var password = properties.remove("password");
         var keyPassword = properties.remove("sslpassword");
-        source.setUrl(base + properties.entrySet().stream().map(it -> it.getKey() + "=" + encode(it.getValue()))
-                .collect(Collectors.joining("&")));
+        var target = "//" + String.join(",", servers) + "/" + database;
+        if (!hasHost && properties.containsKey("service")) {
+            target = database.isEmpty() ? "//" : database; // The default host would override that of the service.
+        }
+        source.setUrl("jdbc:postgresql:" + target + properties.entrySet().stream()
+                .map(it -> it.getKey() + "=" + encode(it.getValue())).collect(Collectors.joining("&", "?", "")));
         source.setProperty(PGProperty.PASSWORD, password);
         source.setProperty(PGProperty.SSL_PASSWORD, keyPassword);
         return source;
@@ -95,22 +110,47 @@ final class DatabaseUrl {
         return servers;
     }
 
-    private static void translate(String name, String value, Map<String, String> properties) {
-        var property = NAMES.getOrDefault(name, name);
-        var choices = VALUES.get(name);
-        var translated = choices == null ? value : choices.get(value.toLowerCase(Locale.ROOT));
-        if (translated == null) {
-            throw new IllegalArgumentException(
-                    "the URL's " + name + " must be one of " + choices.keySet().stream().sorted().toList());
-        } else if (PGProperty.forName(property) != null) {
-            properties.put(property, translated);
-        } else if (ESSENTIAL.contains(name)) {
-            throw new IllegalArgumentException(
-                    "the JDBC driver does not support " + name + ": remove it from the URL, or pass a DataSource");
-        } else {
-            System.getLogger("postrider").log(Level.WARNING,
-                    "the database URL's parameter " + name + " has no effect in Java");
+    /** The mode that the driver will use. */
+    private static String sslMode(Map<String, String> given) {
+        boolean hasSsl = given.getOrDefault("ssl", "false").matches("(?i)(true)?");
+        var mode = given.getOrDefault("sslmode", hasSsl ? "verify-full" : "prefer").toLowerCase(Locale.ROOT);
+        if (!SSL_MODES.contains(mode)) {
+            throw new IllegalArgumentException("the URL's sslmode must be one of " + SSL_MODES);
         }
+        return mode;
+    }
+
+    /** Returns the value for the driver, or null if the driver cannot apply the parameter. */
+    private static String translate(String name, String value) {
+        if (PGProperty.forName(NAMES.getOrDefault(name, name)) == null) {
+            return null;
+        }
+        var lowerCase = value.toLowerCase(Locale.ROOT);
+        return switch (name) {
+            case "sslmode" -> lowerCase;
+            case "connect_timeout" -> value.matches("\\d{1,4}") ? value : null;
+            case "service" -> isDefinedService(value) ? value : null;
+            default -> VALUES.containsKey(name) ? VALUES.get(name).get(lowerCase) : value;
+        };
+    }
+
+    private static boolean isDefinedService(String name) {
+        return Driver.parseURL("jdbc:postgresql://?service=" + encode(name), null) != null;
+    }
+
+    /** Whether ignoring a parameter would lead to another server, or to a weaker connection. */
+    private static boolean isEssential(String name, String value, boolean hasHost, String sslMode) {
+        boolean mayUseTls = !sslMode.equals("disable");
+        return switch (name) {
+            case "hostaddr", "service" -> !hasHost;
+            case "require_auth" -> !value.isEmpty();
+            case "channel_binding", "gssencmode" -> value.equals("require");
+            case "requiressl" -> value.equals("1") && SSL_MODES.indexOf(sslMode) < SSL_MODES.indexOf("require");
+            case "sslcrl", "sslcrldir" -> mayUseTls && !value.isEmpty();
+            case "sslcertmode" -> mayUseTls && value.equals("require");
+            case "ssl_min_protocol_version" -> mayUseTls && !value.matches("(tlsv1(\\.[12])?)?");
+            default -> false;
+        };
     }
 
     private static String decode(String text, boolean plusIsSpace) {
