@@ -219,7 +219,9 @@ final class Attempt {
         var text = Query.describe(error);
         if (state == State.ENDED) {
             // Another attempt could repeat what the handler wrote outside the transaction.
-            return new Result(Kind.POISON, ENDED + text, error);
+            // This overrides the reason of a rejection that the handler has thrown.
+            var cause = error instanceof RejectedException ? new IllegalStateException(text, error) : error;
+            return new Result(Kind.POISON, ENDED + text, cause);
         } else if (state == State.LOST) {
             return new Result(Kind.LOST, text, error);
         } else if (error instanceof RejectedException own) {

@@ -137,7 +137,8 @@ public final class Consumer {
 
     /**
      * Handles each message once, and each aggregate in order, until {@link #stop} is called or this thread is
-     * interrupted. Then closes the processor. Handlers run on threads of the loop.
+     * interrupted. Then closes the processor. A single worker is this thread. Several workers, and retries, have
+     * threads of their own.
      */
     public void run(Handler handler) throws InterruptedException {
         runner.attempt.hasWorkers = workers > 1;
@@ -239,7 +240,11 @@ public final class Consumer {
             from.onEnd(() -> health.set(broker, "broker", from.endReason()));
             if (stopping.getCount() > 0) {
                 Workers.Work work = () -> work(from, handler, outage);
-                Workers.runBeside(() -> {}, "postrider-worker", workers, work, from.jobs::stop);
+                if (workers == 1) {
+                    work.run(); // The handler may depend on the caller's thread-local values.
+                } else {
+                    Workers.runBeside(() -> {}, "postrider-worker", workers, work, from.jobs::stop);
+                }
             }
             if (stopping.getCount() > 0) {
                 throw new IOException(from.endReason());

@@ -103,11 +103,11 @@ abstract class Policy {
                 case COUNTED, HANDLED -> {
                     var cause = last.cause().withCountOf(result);
                     if (cause.kind() == Kind.POISON) {
-                        yield Step.park(cause, "poison");
+                        yield Step.park(cause, reasonOf(cause, "poison"));
                     } else if (result.kind() == Kind.HANDLED) {
                         yield Step.acknowledge().reporting("duplicate");
                     } else if (result.attempts() >= options.attempts) {
-                        yield Step.park(cause, "exhausted");
+                        yield Step.park(cause, reasonOf(cause, "exhausted"));
                     }
                     yield Step.waitFor(doublingMillis(result.attempts(), 30_000)).reporting("retry", cause);
                 }
@@ -123,6 +123,11 @@ abstract class Policy {
                 case PARKED, REJECTED -> Step.acknowledge().reporting(last.reason(), last.cause());
                 default -> throw new IllegalStateException("the result " + result.kind() + " needs retryFor");
             };
+        }
+
+        /** A rejection that a handler has thrown, as its own call of {@link Inbox#claim} does, keeps its reason. */
+        private static String reasonOf(Result cause, String usual) {
+            return cause.error() instanceof RejectedException own ? own.reason().toString() : usual;
         }
     }
 

@@ -11,18 +11,22 @@ import javax.sql.DataSource;
 
 /**
  * Runs handlers in inbox transactions, through failures and database outages. It connects on first use, and is
- * thread-safe once configured. Concurrent calls run side by side, unless their messages have the same aggregate.
+ * thread-safe once configured. Calls from several threads take turns, unless {@link #concurrent} allows otherwise.
  */
 public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
     private static final Duration FOREVER = Duration.ofDays(36_500);
 
+    /** The calls of each kind take turns. A retry runs beside a delivery, which may be waiting for it. */
+    private enum Call { PROCESS, RUN_DUE }
+
     final Options options = new Options();
     Runner runner;
     private final Inbox inbox;
-    private final AggregateLocks aggregates = new AggregateLocks();
+    private final Turns turns = new Turns();
     /** Running calls share it, so that {@link #close} can wait for them. */
     private final ReentrantReadWriteLock inUse = new ReentrantReadWriteLock();
+    private boolean isConcurrent;
 
     /** Takes a postgres:// or jdbc:postgresql:// URL. */
     public Processor(Inbox inbox, String databaseUrl) {
@@ -63,6 +67,15 @@ public final class Processor implements AutoCloseable {
             throw new IllegalArgumentException("the queue's name must have at most 255 bytes");
         }
         runner = runner.forQueue(name);
+        return this;
+    }
+
+    /**
+     * Lets calls of {@link #process} and {@link #runDue} from several threads run side by side, with a connection
+     * each. Messages of one aggregate still take turns. A {@link Consumer} has {@link Consumer#workers} instead.
+     */
+    public Processor concurrent() {
+        isConcurrent = true;
         return this;
     }
 
@@ -109,18 +122,18 @@ public final class Processor implements AutoCloseable {
      */
     public Verdict process(Message message, Handler handler) throws InterruptedException {
         var job = new Job(message, null);
-        var aggregate = Claim.storableAggregate(message);
+        Object turn = isConcurrent ? Claim.storableAggregate(message) : Call.PROCESS;
         inUse.readLock().lockInterruptibly();
         try {
-            if (inUse.getReadLockCount() > 1) {
+            if (isConcurrent && inUse.getReadLockCount() > 1) {
                 runner.attempt.hasWorkers = true;
             }
-            aggregates.lock(aggregate);
+            turns.await(turn);
             while (!job.isDone()) {
                 TimeUnit.NANOSECONDS.sleep(job.due - System.nanoTime());
                 if (job.result.kind() == Result.Kind.EARLY) {
-                    aggregates.unlock(aggregate); // Another caller may be waiting with the missing message.
-                    aggregates.lock(aggregate);
+                    turns.leave(turn); // Another caller may be waiting with the missing message.
+                    turns.await(turn);
                 }
                 runner.advance(List.of(job), handler);
             }
@@ -129,7 +142,7 @@ public final class Processor implements AutoCloseable {
             runner.abandon(List.of(job));
             throw stop;
         } finally {
-            aggregates.unlock(aggregate);
+            turns.leave(turn);
             inUse.readLock().unlock();
         }
         return job.verdict();
@@ -137,15 +150,17 @@ public final class Processor implements AutoCloseable {
 
     /**
      * Retries the deferred messages that are due, one after another, and returns their number. Call it about once a
-     * second. Several threads may call it, beside {@link #process}. If the database is unusable, it logs that and
+     * second. It may run while another thread is in {@link #process}. If the database is unusable, it logs that and
      * returns, unless it has already begun a retry.
      */
     public int runDue(Handler handler) throws InterruptedException {
         if (!options.defers()) {
             throw new IllegalStateException("runDue needs a processor with retryFor");
         }
+        Object turn = isConcurrent ? null : Call.RUN_DUE;
         inUse.readLock().lockInterruptibly();
         try {
+            turns.await(turn);
             runner.reporter.metrics();
             int count = new Retries(runner).runDue(handler);
             if (runner.reporter.health.status().ready()) {
@@ -153,6 +168,7 @@ public final class Processor implements AutoCloseable {
             }
             return count;
         } finally {
+            turns.leave(turn);
             inUse.readLock().unlock();
         }
     }

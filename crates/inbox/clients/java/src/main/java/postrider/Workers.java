@@ -8,8 +8,8 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * The threads on which a loop runs handlers. They are not the application's own, so that an interrupt that stops the
- * loop can be told from one that a handler has caused.
+ * The threads that a loop starts for its handlers. On them, an interrupt that stops the loop can be told from one that
+ * a handler has caused. On a thread of the application, every interrupt is a request to stop.
  */
 final class Workers {
     /** The life of a thread. */
@@ -81,8 +81,10 @@ final class Workers {
         return Thread.currentThread() instanceof Worker;
     }
 
+    /** Whether this thread was asked to stop. */
     static boolean isCancelled() {
-        return Thread.currentThread() instanceof Worker worker && worker.isCancelled;
+        var thread = Thread.currentThread();
+        return thread instanceof Worker worker ? worker.isCancelled : thread.isInterrupted();
     }
 
     /** Marks the start or the end of a handler on this thread. */

@@ -101,8 +101,29 @@ class ApplicationTest {
     }
 
     @Test
-    void concurrentCallsHaveTheirOwnConnectionsAndTakeTurnsWithinAnAggregate() throws Exception {
+    void callsTakeTurnsByDefault() throws Exception {
         var processor = processor(pool);
+        var total = new AtomicInteger();
+        Handler add = (message, database) -> {
+            int read = total.get();
+            Thread.sleep(50);
+            total.set(read + 1);
+        };
+        onWorkers(4, () -> processor.process(message(UUID.randomUUID()), add));
+        assertEquals(4, total.get());
+
+        for (int aggregate = 0; aggregate < 4; aggregate++) {
+            processor.process(message(aggregate), (message, database) -> raise(new IllegalStateException("down")));
+        }
+        pool.run(new Query("update postrider.inbox_deferred set due_at = now() where consumer = ?",
+                processor.inbox().consumer())::fetch);
+        onWorkers(4, () -> processor.runDue(add));
+        assertEquals(8, total.get());
+    }
+
+    @Test
+    void concurrentCallsHaveTheirOwnConnectionsAndTakeTurnsWithinAnAggregate() throws Exception {
+        var processor = processor(pool).concurrent();
         processor.check();
         var all = new CyclicBarrier(4);
         var sessions = new CopyOnWriteArrayList<String>();

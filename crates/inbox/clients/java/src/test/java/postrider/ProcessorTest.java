@@ -171,6 +171,37 @@ class ProcessorTest {
     }
 
     @Test
+    void anEarlyMessageGivesItsTurnToItsPredecessor() throws Exception {
+        processor.earlyWait(Duration.ofMinutes(1)).process(message("1", 1), succeed);
+        var early = new FutureTask<>(() -> processor.process(message("3", 3), succeed));
+        var caller = new Thread(early);
+        caller.start();
+        while (caller.getState() != Thread.State.TIMED_WAITING) {
+            Thread.sleep(10);
+        }
+        processor.process(message("2", 2), succeed);
+        assertEquals(Verdict.PROCESS, early.get());
+        assertEquals(List.of("1", "2", "3"), handled);
+    }
+
+    @Test
+    void aRejectionFromAHandlersOwnClaimKeepsItsReason() throws Exception {
+        var other = new Inbox(name + "-other", "", true, true);
+        processor.attempts(1).process(message("1", null), (message, database) -> other.claim(database, message));
+        Handler mismatch = (message, database) -> other.claim(database, new Message("1", new byte[] {2}));
+        Handler early = (message, database) -> other.claim(database, message("9", 9));
+        assertEquals(RejectedException.Reason.MISMATCH,
+                assertThrows(RejectedException.class, () -> processor.process(message("2", null), mismatch)).reason());
+        assertEquals(RejectedException.Reason.EARLY,
+                assertThrows(RejectedException.class, () -> processor.process(message("3", null), early)).reason());
+        assertThrows(RejectedException.class, () -> processor.process(message("4", null), (message, database) -> {
+            database.rollback();
+            mismatch.handle(message, database);
+        }));
+        assertEquals(List.of("1 process", "2 mismatch", "3 early", "4 poison"), outcomes);
+    }
+
+    @Test
     void aResentMessageHasItsOriginalRoute() throws Exception {
         Map<String, Object> headers = Map.of("postrider_exchange", "shop", "postrider_routing_key", "order.placed");
         processor.process(new Message("1", "", headers, new byte[0]), (message, database) ->
