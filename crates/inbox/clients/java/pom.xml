@@ -12,6 +12,8 @@
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <licenses.directory>${project.basedir}</licenses.directory>
+    <sql.directory>${project.basedir}/src/main/resources/postrider</sql.directory>
   </properties>
   <dependencies>
     <dependency>
@@ -71,12 +73,21 @@
     <resources>
       <resource>
         <directory>${project.basedir}</directory>
-        <includes><include>README.md</include><include>LICENSE-*</include></includes>
+        <includes><include>README.md</include></includes>
         <targetPath>META-INF</targetPath>
       </resource>
-      <!-- These files are symbolic links. Without filtering, some versions of Maven copy the links themselves. -->
       <resource>
-        <directory>src/main/resources</directory>
+        <directory>${licenses.directory}</directory>
+        <includes><include>LICENSE-*</include></includes>
+        <targetPath>META-INF</targetPath>
+      </resource>
+      <!-- Without filtering, some versions of Maven copy a symbolic link instead of its target. -->
+      <resource>
+        <directory>${sql.directory}</directory>
+        <includes>
+          <include>schema.sql</include><include>inbox.sql</include><include>inbox_deferred.sql</include>
+        </includes>
+        <targetPath>postrider</targetPath>
         <filtering>true</filtering>
       </resource>
     </resources>
@@ -103,4 +114,17 @@
       </plugin>
     </plugins>
   </build>
+  <profiles>
+    <!-- Inside the repository, read the originals, because Git for Windows makes no symbolic links by default. -->
+    <profile>
+      <id>repository</id>
+      <activation>
+        <file><exists>${basedir}/../../../../sql/inbox_deferred.sql</exists></file>
+      </activation>
+      <properties>
+        <licenses.directory>${project.basedir}/../../../..</licenses.directory>
+        <sql.directory>${project.basedir}/../../../../sql</sql.directory>
+      </properties>
+    </profile>
+  </profiles>
 </project>

@@ -215,7 +215,12 @@ public final class Testing {
 
     private static String asHex(String resource) {
         try (var file = Testing.class.getResourceAsStream(resource)) {
-            return HexFormat.of().formatHex(Objects.requireNonNull(file, resource).readAllBytes());
+            var sql = Objects.requireNonNull(file, resource).readAllBytes();
+            if (new String(sql, StandardCharsets.UTF_8).startsWith("../")) {
+                throw new IllegalStateException("the library's " + resource + " contains only the target of a symbolic"
+                        + " link: build the library inside Postrider's repository");
+            }
+            return HexFormat.of().formatHex(sql);
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
