@@ -115,6 +115,11 @@ impl TestEnv {
         self.scope.postgres_url(&self.role, PASSWORD)
     }
 
+    /// The consumer's URL for a proxy or a pooler on this port.
+    pub(crate) fn database_url_at(&self, port: u16) -> String {
+        self.scope.on_postgres_port(port).postgres_url(&self.role, PASSWORD)
+    }
+
     /// Starts an example with the variables that the manual sets.
     pub(crate) fn start_example(&self, mut command: Command, database_url: &str) -> Result<Program> {
         command.env("DATABASE_URL", database_url).env("AMQP_URL", self.queue.url());
@@ -147,6 +152,11 @@ impl TestEnv {
 
     pub(crate) async fn wait_handled(&self, count: usize) -> Result<()> {
         self.wait_until(&format!("select count(*) >= {count} from handled")).await
+    }
+
+    /// How many sessions the consumer's login has on the server.
+    pub(crate) async fn sessions(&self) -> Result<u32> {
+        self.number("select count(*) from pg_stat_activity where usename = 'ROLE'").await
     }
 
     /// Opens a transaction that blocks the drivers' handler until it ends.
@@ -246,6 +256,11 @@ pub(crate) fn typed(id: &str, event_type: &str) -> Message {
         ..Properties::default()
     };
     Message { properties, headers: aggregate("42"), body: b"{}".to_vec() }
+}
+
+/// A message with an aggregate of its own, which is named after its id.
+pub(crate) fn alone(id: &str, event_type: &str, body: &str) -> Message {
+    Message { headers: aggregate(id), body: body.into(), ..typed(id, event_type) }
 }
 
 /// The headers of an aggregate whose type needs escaping.

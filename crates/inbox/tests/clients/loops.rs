@@ -14,6 +14,8 @@
 //! - `crash`: ends the process. The Rust driver is not a process and hangs instead.
 //! - `sleep`: waits for the milliseconds in the body, and fails if the loop is stopped meanwhile.
 //! - `busy`: waits for the milliseconds in the body, even if the loop is stopped meanwhile.
+//! - `query`: runs each line of the body as a statement, and reads its result.
+//! - `call`: connects to the port of 127.0.0.1 in the body, and waits until the other side closes the connection.
 //! - `late`: fails at once. A thread or task of it calls `handle` 50 ms later, and then prints `late ID`.
 //! - `echo`: prints `seen ID` with everything that the handler can see, and then changes the message if it can.
 //!
@@ -26,13 +28,18 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use testenv::{Direction, LIMIT, Link, Pooler, Protocol, Worker, eventually};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::env::{PASSWORD, Program, TestEnv, typed};
 use crate::modes::{Mode, Variant};
-use crate::project::{Language, Project};
+use crate::project::{Language, Project, run};
 use crate::rust_driver::{DriverSettings, RustDriver};
 use crate::rust_log;
+
+/// The statement timeout of the scenarios that wait for a deadline.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The deadline that follows from [`SHORT_TIMEOUT`].
+pub(crate) const DEADLINE: Duration = Duration::from_secs(SHORT_TIMEOUT.as_secs() + 5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loop {
@@ -80,6 +87,11 @@ impl Subject {
         Self { mode: Mode { defers: true, ..self.mode }, ..self }
     }
 
+    /// The same loop with this many workers, and a transaction for each message.
+    pub(crate) fn with_workers(self, workers: usize) -> Self {
+        Self { mode: Mode { workers, batch_size: 1, prefetch: 32, ..self.mode }, ..self }
+    }
+
     pub(crate) async fn start(self, env: &TestEnv) -> Result<Consumer> {
         self.start_with(env, |_| {}).await
     }
@@ -89,10 +101,24 @@ impl Subject {
         env: &TestEnv,
         adjust: impl FnOnce(&mut DriverSettings),
     ) -> Result<Consumer> {
-        let Mode { workers, batch_size, prefetch, pooled, defers, .. } = self.mode;
         let port = env.scope.addresses().postgres_port;
-        let pooler = if pooled { Some(Pooler::start(port, &env.role, PASSWORD, "").await?) } else { None };
-        let database = Link::start(pooler.as_ref().map_or(port, Pooler::port), Protocol::Postgres)?;
+        if !self.mode.pooled {
+            return self.start_at(env, port, adjust).await;
+        }
+        let pooler = Pooler::start(port, &env.role, PASSWORD, "").await?;
+        let consumer = self.start_at(env, pooler.port(), adjust).await?;
+        Ok(Consumer { _pooler: Some(pooler), ..consumer })
+    }
+
+    /// Starts a loop that finds PostgreSQL, or a pooler of the scenario's own, on this port.
+    pub(crate) async fn start_at(
+        self,
+        env: &TestEnv,
+        port: u16,
+        adjust: impl FnOnce(&mut DriverSettings),
+    ) -> Result<Consumer> {
+        let Mode { workers, batch_size, prefetch, defers, .. } = self.mode;
+        let database = Link::start(port, Protocol::Postgres)?;
         let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
         let mut settings = DriverSettings {
             queue: env.queue.name().to_owned(),
@@ -109,7 +135,7 @@ impl Subject {
             variable: None,
         };
         adjust(&mut settings);
-        Ok(Consumer { database, broker, driver: self.start_driver(settings).await?, _pooler: pooler })
+        Ok(Consumer { database, broker, driver: self.start_driver(settings).await?, _pooler: None })
     }
 
     /// Builds the driver if necessary, and returns its command. A Rust driver has none.
@@ -127,7 +153,7 @@ impl Subject {
         };
         Ok(Some(match self.mode.variant {
             Variant::Plain => Project::of_library(language).await?.program(line),
-            Variant::Released => Project::of_release(language).await?.program(line),
+            Variant::Released(release) => Project::of_release(language, release).await?.program(line),
             Variant::Adapter(adapter) => adapter.driver().await?,
             Variant::Sqlx => bail!("only the Rust loop can use sqlx"),
         }))
@@ -260,6 +286,19 @@ impl Consumer {
             Driver::Process(program) => program.0.freeze(),
             Driver::Task(_) => Ok(()),
         }
+    }
+
+    /// Keeps the driver from running any code for some time. For the Rust driver, this blocks the caller's thread.
+    pub(crate) async fn pause(&self, duration: Duration) -> Result<()> {
+        let Driver::Process(program) = &self.driver else {
+            std::thread::sleep(duration);
+            return Ok(());
+        };
+        program.0.freeze()?;
+        sleep(duration).await;
+        let mut resume = Command::new("sh");
+        resume.args(["-c", &format!("kill -CONT {}", program.0.pid())]);
+        run(resume).await
     }
 
     /// Asks the loop to stop and waits until it has returned.

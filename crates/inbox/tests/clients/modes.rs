@@ -2,19 +2,21 @@
 //!
 //! By default the modes are spread over the six loops, differently for each scenario, and three of the loops have
 //! `retry_for`. `CONFORMANCE_MODE`, such as `batches` or `workers-pgbouncer-retry_for`, runs every loop in one mode
-//! instead. A scenario that is about a particular setting overrides it.
+//! instead. A scenario that is about a particular setting overrides it. The weekly tier repeats the other scenarios in
+//! the [complement](Mode::complement) of their modes.
 
 use anyhow::{Result, bail};
 
 use crate::adapters::Adapter;
+use crate::project::Release;
 
 /// Which of a loop's drivers runs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Variant {
     /// The library opens its own connections.
     Plain,
-    /// The same, with the library of 0.4.0.
-    Released,
+    /// The same, with the library of an earlier release.
+    Released(Release),
     /// An ORM supplies the connections. This driver's handler only calls `handle`.
     Adapter(Adapter),
     /// The Rust loop takes its connections from a pool of sqlx.
@@ -54,6 +56,16 @@ impl Mode {
         let turn = (seed + loop_number) % 6;
         let base = [Self::SINGLE, Self::WORKERS, Self::BATCHES][turn % 3];
         Ok(Self { pooled: turn >= 3, defers: (seed / 6 + loop_number) % 2 == 1, ..base })
+    }
+
+    /// The mode that differs in both the pooler and `retry_for`, and has the next configuration of workers.
+    pub(crate) fn complement(self) -> Self {
+        let base = match (self.workers, self.batch_size) {
+            (1, _) => Self::WORKERS,
+            (_, 1) => Self::BATCHES,
+            _ => Self::SINGLE,
+        };
+        Self { pooled: !self.pooled, defers: !self.defers, ..base }
     }
 
     fn parse(name: &str) -> Result<Self> {

@@ -11,11 +11,25 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::task::spawn_blocking;
 
 const CRATE: &str = env!("CARGO_MANIFEST_DIR");
-/// The commit of version 0.4.0.
-const RELEASE: &str = "4fbec4a7";
 const BUILD_OUTPUT: [&str; 8] =
     ["__pycache__", "bin", "dist", "jars", "node_modules", "obj", "target", "worker"];
 pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql");
+
+/// An earlier release whose libraries are tested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Release {
+    V0_4,
+    V0_5,
+}
+
+impl Release {
+    fn commit(self) -> &'static str {
+        match self {
+            Self::V0_4 => "4fbec4a7",
+            Self::V0_5 => "0867ab51",
+        }
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Language {
@@ -131,17 +145,18 @@ impl Project {
         BUILT[language as usize].get_or_try_init(build).await.cloned()
     }
 
-    /// The same project with the library, example and driver of 0.4.0, which come from the Git history.
-    pub(crate) async fn of_release(language: Language) -> Result<Self> {
-        static CHECKOUT: OnceCell<PathBuf> = OnceCell::const_new();
+    /// The same project with the library, example and driver of a release, which come from the Git history.
+    pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
+        static CHECKOUTS: [OnceCell<PathBuf>; 2] = [const { OnceCell::const_new() }; 2];
+        let commit = release.commit();
         let unpack = async || {
-            let folder = Self::empty(None, "release").await?;
-            let script = format!(r#"git -C "$DOCS/.." archive {RELEASE} | tar -x"#);
+            let folder = Self::empty(None, commit).await?;
+            let script = format!(r#"git -C "$DOCS/.." archive {commit} | tar -x"#);
             run(folder.shell(&script)).await?;
             anyhow::Ok(folder.root.join("project/crates/inbox"))
         };
-        let origin = CHECKOUT.get_or_try_init(unpack).await?;
-        Self::with_driver(origin, language, &format!("release-{}", language.names().0)).await
+        let origin = CHECKOUTS[release as usize].get_or_try_init(unpack).await?;
+        Self::with_driver(origin, language, &format!("{commit}-{}", language.names().0)).await
     }
 
     /// `origin` is the folder of this crate in some checkout.
@@ -228,9 +243,9 @@ impl Project {
         example.files.iter().try_for_each(|(name, code)| self.write(format!("project/{name}"), code))
     }
 
-    /// Puts the tables of decisions and URLs where the library's own tests look for them.
+    /// Puts the shared tables of cases where the library's own tests look for them.
     pub(crate) fn with_tables(self) -> Result<Self> {
-        for table in ["tests/decisions.json", "tests/urls.json"] {
+        for table in ["tests/decisions.json", "tests/urls.json", "tests/watchdog.json"] {
             self.write(
                 table,
                 fs::read(Path::new(CRATE).join(table)).with_context(|| format!("read {table}"))?,

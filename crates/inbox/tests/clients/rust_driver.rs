@@ -10,7 +10,7 @@ use postrider_inbox::Inbox;
 use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, HandleSqlx, Health, Settings, Urls};
 use testenv::LIMIT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -203,6 +203,16 @@ impl Handle for Handler {
             "crash" => {
                 self.0.print("crashed".to_owned());
                 std::future::pending::<()>().await;
+            }
+            "query" => {
+                for statement in String::from_utf8_lossy(&event.body).lines() {
+                    transaction.batch_execute(statement).await?;
+                }
+            }
+            "call" => {
+                let address = format!("127.0.0.1:{}", String::from_utf8_lossy(&event.body));
+                let mut service = TcpStream::connect(address).await.map_err(HandleError::transient)?;
+                service.read_to_end(&mut Vec::new()).await.map_err(HandleError::transient)?;
             }
             "sleep" | "busy" => {
                 let time = String::from_utf8_lossy(&event.body).parse().map_err(HandleError::poison)?;

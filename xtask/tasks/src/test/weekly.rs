@@ -30,7 +30,12 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::catching_up::every_",
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
     "inbox/clients conformance::replicas::a_cluster",
-    // This test builds three more libraries of 0.4.0. CI runs the Python library of that release.
+    // These tests repeat scenarios in the complement of each loop's mode. CI runs them in one mode for each loop, and runs the
+    // crashes with `retry_for`.
+    "inbox/clients conformance::complement::",
+    // This test keeps a synchronous standby away for three minutes. CI makes the same checks for 40 seconds.
+    "inbox/clients conformance::synchronous_commit::sessions_stay_bounded",
+    // These tests build three more libraries of 0.4.0 and of 0.5.0. CI runs the Python library of each release.
     "inbox/clients conformance::released::other_",
     // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
     // with two frameworks.

@@ -1,5 +1,7 @@
 // The consumer that the conformance suite runs. tests/clients/loops.rs describes its behaviour.
 
+import { once } from 'node:events';
+import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
 import { consume, PoisonError, Status } from 'postrider';
@@ -32,6 +34,8 @@ async function handle(message, database) {
     headers.changed = true;
     for (const value of Object.values(headers)) if (value?.['!']) value.value = 0;
   });
+  if (type === 'query') for (const statement of String(body).split('\n')) await database.query(statement);
+  if (type === 'call') await once(connect(Number(body), '127.0.0.1').resume(), 'close');
   if (type === 'busy') await sleep(Number(body));
   if (type === 'swallow') await database.query('select 1 / 0').catch(() => {});
   if (type === 'rollback') await database.query('rollback');

@@ -3,10 +3,11 @@
 import asyncio
 import os
 import signal
+import socket
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from os import environ
 from typing import Any, cast
@@ -120,6 +121,12 @@ def handle(message: Message, database: psycopg.Connection[Any]) -> None:
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             database.execute(SABOTAGE[message.type])
+    if message.type == "query":
+        for statement in message.body.splitlines():
+            database.execute(statement)
+    if message.type == "call":
+        with socket.create_connection(("127.0.0.1", int(message.body))) as service:
+            service.recv(1)
     if message.type == "busy":
         time.sleep(int(message.body) / 1000)
     if message.type == "sleep" and STOP.wait(int(message.body) / 1000):
@@ -137,6 +144,13 @@ async def handle_async(message: Message, database: psycopg.AsyncConnection[Any])
     if message.type in SABOTAGE:
         with suppress(psycopg.Error):
             await database.execute(SABOTAGE[message.type])
+    if message.type == "query":
+        for statement in message.body.splitlines():
+            await database.execute(statement)
+    if message.type == "call":
+        reader, writer = await asyncio.open_connection("127.0.0.1", int(message.body))
+        with closing(writer):
+            await reader.read()
     if message.type in ("sleep", "busy"):
         await asyncio.sleep(int(message.body) / 1000)
     fail(message)

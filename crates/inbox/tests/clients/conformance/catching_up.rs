@@ -3,7 +3,9 @@
 //! The consumer reaches PostgreSQL through a proxy whose delay sets its speed, so the machine's speed hardly matters.
 //! The scenario measures that speed, publishes at 70 % of it, and goes through a seeded series of [`Fault`]s. After
 //! each, the backlog must return to its earlier level and every effect must be single and in order. The consumer must
-//! be ready while it works, and must not stay ready while it does not.
+//! be ready while it works, and must not stay ready while it does not. Its sessions on the server must stay bounded, and a
+//! [`Neighbour`](crate::neighbour::Neighbour) with the same role must not be harmed. Half of the loops share a PgBouncer
+//! with their neighbour.
 //!
 //! | Variable | Effect |
 //! | --- | --- |
@@ -18,13 +20,11 @@ mod faults;
 mod run;
 
 use std::panic::AssertUnwindSafe;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use fastrand::Rng;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use testenv::link::delay::Delay;
 use testenv::{Addresses, Postgres, PostgresOptions};
 use tokio::time::Instant;
 
@@ -34,9 +34,9 @@ use crate::adapters::Adapter;
 use crate::env::{ORDERED, TestEnv, shared_scope};
 use crate::loops::{Loop, Subject};
 use crate::modes::{Mode, Variant};
+use crate::neighbour;
 use crate::project::Language;
 
-const ROUND_TRIP: Duration = Duration::from_millis(100);
 const BATCH_SIZES: [usize; 2] = [1, 4];
 
 /// One consumer and the faults that it meets.
@@ -55,7 +55,7 @@ async fn loops_catch_up_after_some_faults() -> Result<()> {
         let turn = turns[kind as usize];
         let mut faults = vec![Fault::OUTAGES[0], Fault::OUTAGES[turn / 2], Fault::OTHERS[turn]];
         faults.dedup();
-        Series::new(kind, Variant::Plain, BATCH_SIZES[turn % 2], faults)
+        Series::new(kind, Variant::Plain, BATCH_SIZES[turn % 2], turn < 3, faults)
     });
     check(series.collect()).await
 }
@@ -98,10 +98,12 @@ async fn check_every_fault(drivers: Vec<(Loop, Variant)>) -> Result<()> {
         let mut random = Rng::with_seed(seed()?.wrapping_add(own));
         let mut others = Fault::OTHERS;
         random.shuffle(&mut others);
+        // An adapter's driver prepares statements, which PgBouncer supports only since version 1.21.
+        let pooled_size = matches!(variant, Variant::Plain).then(|| BATCH_SIZES[random.usize(..2)]);
         for (batch_size, share) in BATCH_SIZES.into_iter().zip(others.chunks(others.len() / 2)) {
             let mut faults = [&Fault::OUTAGES, share].concat();
             random.shuffle(&mut faults);
-            series.push(Series::new(kind, variant, batch_size, faults));
+            series.push(Series::new(kind, variant, batch_size, pooled_size == Some(batch_size), faults));
         }
     }
     check(series).await
@@ -123,12 +125,11 @@ async fn check(mut all: Vec<Series>) -> Result<()> {
     let primary = Postgres::start(options).await?;
     let servers =
         Addresses { postgres_port: primary.port(), ..shared_scope("broker").await?.addresses().clone() };
-    let delay = Delay::start(primary.port(), ROUND_TRIP)?;
     let mut envs = Vec::new();
     for _ in &all {
-        let mut env = TestEnv::at(servers.clone(), ORDERED).await?;
+        let env = TestEnv::at(servers.clone(), ORDERED).await?;
         env.execute(faults::SCHEMA).await?;
-        env.scope = env.scope.on_postgres_port(delay.port());
+        env.execute(neighbour::SCHEMA).await?;
         envs.push(env);
     }
     let mut standby = primary.base_backup().await?;
@@ -148,24 +149,19 @@ async fn check(mut all: Vec<Series>) -> Result<()> {
 }
 
 impl Series {
-    fn new(kind: Loop, variant: Variant, batch_size: usize, mut faults: Vec<Fault>) -> Self {
+    fn new(kind: Loop, variant: Variant, batch_size: usize, pooled: bool, mut faults: Vec<Fault>) -> Self {
         if let Ok(words) = std::env::var("TRAFFIC_FAULT") {
             faults.retain(|fault| words.split(',').any(|word| format!("{fault:?}").contains(word)));
         }
-        let mode = Mode {
-            workers: WORKERS as usize,
-            batch_size,
-            prefetch: 32,
-            pooled: false,
-            defers: true,
-            variant,
-        };
+        let mode =
+            Mode { workers: WORKERS as usize, batch_size, prefetch: 32, pooled, defers: true, variant };
         Self { subject: Subject { kind, mode }, faults }
     }
 
     fn name(&self) -> String {
         let Subject { kind, mode } = self.subject;
-        format!("{kind:?} {:?}, batch size {}", mode.variant, mode.batch_size)
+        let pooler = if mode.pooled { ", PgBouncer" } else { "" };
+        format!("{kind:?} {:?}, batch size {}{pooler}", mode.variant, mode.batch_size)
     }
 
     async fn run(&self, env: TestEnv, standby_port: u16) -> Result<()> {

@@ -6,6 +6,19 @@ use crate::env::{ORDERED, TestEnv, message};
 use crate::loops::Subject;
 
 pub(super) async fn kills_before_and_after_the_commit_leave_one_effect(subject: Subject) -> Result<()> {
+    check_kills(subject.deferring()).await
+}
+
+pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
+    check_order(subject.deferring()).await
+}
+
+pub(super) async fn kills_and_a_shutdown_are_safe_without_retry_for(subject: Subject) -> Result<()> {
+    check_kills(subject.parking()).await?;
+    check_order(subject.parking()).await
+}
+
+async fn check_kills(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let blocker = env.block_handler().await?;
     let consumer = subject.start(&env).await?;
@@ -42,7 +55,7 @@ pub(super) async fn a_kill_before_parking_loses_nothing(subject: Subject) -> Res
 }
 
 /// A standby process takes over twice, each time while the active one holds prefetched messages.
-pub(super) async fn order_survives_a_kill_and_a_shutdown(subject: Subject) -> Result<()> {
+async fn check_order(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(ORDERED).await?;
     env.execute("alter table handled add slow text default pg_sleep(0.01)::text").await?;
     let start = async || subject.start_with(&env, |settings| settings.prefetch = 8).await;

@@ -6,6 +6,8 @@ mod crashes;
 mod deferred;
 mod failures;
 mod handlers;
+mod handover;
+mod healthy;
 pub(crate) mod orms;
 mod outages;
 mod partitions;
@@ -91,6 +93,12 @@ side_by_side! {
     outages::a_long_parking_outage_costs_one_delivery,
     outages::a_deleted_queue_is_consumed_again_and_a_silent_broker_does_not_block_shutdown,
     outages::heartbeats_continue_during_a_long_handler_and_detect_a_silent_broker,
+    handover::a_hung_call_delays_only_its_aggregate_in_other_replicas,
+    handover::a_replica_without_its_database_gives_up_its_partitions,
+    healthy::short_statements_through_a_full_pooler_run_once,
+    healthy::slow_phases_run_once,
+    healthy::a_busy_process_runs_each_handler_once,
+    healthy::slow_retries_end_no_request_of_a_neighbour,
     handlers::a_message_that_crashes_the_process_is_parked_and_no_other,
     handlers::a_shutdown_during_a_handler_costs_no_attempt,
     handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
@@ -104,6 +112,41 @@ side_by_side! {
     workers::workers_and_batches_share_one_backoff_in_an_outage,
     workers::a_shutdown_does_not_wait_for_the_rest_of_a_batch,
     workers::aggregates_run_concurrently_and_batches_share_a_transaction,
+}
+
+/// Declares the tests `conformance::complement::SCENARIO`, which run each loop in the complement of its usual mode.
+macro_rules! complement {
+    ($($group:ident::$scenario:ident,)*) => {
+        mod complement {
+            $(#[tokio::test]
+            async fn $scenario() -> anyhow::Result<()> {
+                super::side_by_side(stringify!($scenario), async |usual| {
+                    let subject = super::Subject { mode: usual.mode.complement(), ..usual };
+                    eprintln!("{subject:?}");
+                    super::$group::$scenario(subject).await
+                })
+                .await
+            })*
+        }
+    };
+}
+
+// These scenarios work in any mode.
+complement! {
+    verdicts::copies_and_early_messages_are_handled_once,
+    crashes::kills_and_a_shutdown_are_safe_without_retry_for,
+    sessions::role_defaults_are_overridden,
+    sessions::a_transaction_pooler_works_and_keeps_no_state,
+    status::the_status_says_why_a_loop_is_not_consuming,
+    outages::a_database_outage_or_a_missing_inbox_costs_no_delivery,
+    outages::a_long_database_outage_costs_one_delivery,
+    outages::heartbeats_continue_during_a_long_handler_and_detect_a_silent_broker,
+    handover::a_replica_without_its_database_gives_up_its_partitions,
+    healthy::slow_phases_run_once,
+    healthy::a_busy_process_runs_each_handler_once,
+    handlers::a_shutdown_during_a_handler_costs_no_attempt,
+    handlers::a_frozen_process_is_replaced_and_a_slow_one_is_not,
+    handlers::the_consumer_timeout_does_not_reorder_an_aggregate,
 }
 
 /// Runs a scenario for every loop at once.

@@ -1,13 +1,15 @@
-//! The libraries of 0.4.0 work with today's SQL functions, because a database is upgraded before its consumers.
+//! The libraries of 0.4.0 work with today's SQL functions, because a database is upgraded before its consumers. Those of
+//! 0.5.0 also work beside today's, as they do during a deployment.
 //!
 //! The Rust library is left out, because its driver is compiled into this program.
 
 use anyhow::Result;
 
-use super::{deferred, run_all};
+use super::{deferred, handlers, replicas, run_all};
 use crate::env::TestEnv;
 use crate::loops::{Loop, Subject};
 use crate::modes::{Mode, Variant};
+use crate::project::Release;
 use crate::traffic::Traffic;
 
 #[tokio::test]
@@ -20,11 +22,40 @@ async fn other_libraries_work() -> Result<()> {
     check(&[Loop::TypeScript, Loop::Go, Loop::Java]).await
 }
 
+#[tokio::test]
+async fn the_python_library_works_beside_its_successor() -> Result<()> {
+    check_beside_successors(&[Loop::Python]).await
+}
+
+#[tokio::test]
+async fn other_libraries_work_beside_their_successors() -> Result<()> {
+    check_beside_successors(&[Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java]).await
+}
+
+fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
+    let mode = Mode { variant: Variant::Released(release), ..Mode::WORKERS };
+    loops.iter().map(|&kind| Subject { kind, mode }).collect()
+}
+
+/// Each version must recognise the other's heartbeats, and end the other's sessions once those stop.
+async fn check_beside_successors(loops: &[Loop]) -> Result<()> {
+    run_all(subjects(loops, Release::V0_5), async |released| {
+        let old = released.deferring();
+        let new = Subject { mode: Mode { variant: Variant::Plain, ..old.mode }, ..old };
+        // A build in the middle of a scenario would leave the first process alone for minutes.
+        tokio::try_join!(old.build(), new.build())?;
+        tokio::try_join!(
+            Box::pin(handlers::check_frozen_and_slow(old, new, "")),
+            Box::pin(handlers::check_frozen_and_slow(new, old, "")),
+            Box::pin(replicas::check_deployment(old)),
+        )
+        .map(drop)
+    })
+    .await
+}
+
 async fn check(loops: &[Loop]) -> Result<()> {
-    let subjects = loops
-        .iter()
-        .map(|&kind| Subject { kind, mode: Mode { variant: Variant::Released, ..Mode::WORKERS } });
-    run_all(subjects.collect(), async |subject| {
+    run_all(subjects(loops, Release::V0_4), async |subject| {
         tokio::try_join!(
             Box::pin(deferred::check_outage(subject)),
             Box::pin(deferred::check_crashes(subject)),

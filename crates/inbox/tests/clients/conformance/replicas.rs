@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::side_by_side;
 use crate::env::TestEnv;
 use crate::loops::{Consumer, Loop, Subject};
-use crate::modes::Mode;
+use crate::modes::{Mode, Variant};
 use crate::traffic::Traffic;
 
 const PARTITIONS: u16 = 8;
@@ -37,6 +37,20 @@ pub(super) async fn replicas_share_the_partitions_and_keep_the_order(subject: Su
     let mut service = Service::start(subject, env, &url).await?;
     service.add().await?;
     service.replace_replicas().await?;
+    service.finish().await
+}
+
+/// A deployment replaces a replica of an earlier release with one of today's, and is then rolled back.
+pub(super) async fn check_deployment(released: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let url = env.scope.amqp_url();
+    let mut service = Service::start(released, env, &url).await?;
+    for variant in [Variant::Plain, released.mode.variant] {
+        service.subject.mode.variant = variant;
+        service.add().await?;
+        service.oldest()?.stop().await?;
+        service.wait_progress().await?;
+    }
     service.finish().await
 }
 

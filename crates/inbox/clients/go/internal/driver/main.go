@@ -6,12 +6,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"os"
 	"os/signal"
 	"reflect"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -64,6 +66,16 @@ func handle(ctx context.Context, m inbox.Delivery, tx pgx.Tx) error {
 		return errors.New("the second half failed")
 	case "crash":
 		os.Exit(1)
+	case "query":
+		for _, statement := range strings.Split(string(m.Body), "\n") {
+			if _, err := tx.Exec(ctx, statement); err != nil {
+				return err
+			}
+		}
+	case "call":
+		service := must(net.Dial("tcp", "127.0.0.1:"+string(m.Body)))
+		_, err := io.ReadAll(service)
+		return errors.Join(err, service.Close())
 	case "busy":
 		time.Sleep(time.Duration(must(strconv.Atoi(string(m.Body)))) * time.Millisecond)
 	case "sleep":

@@ -106,7 +106,7 @@ async fn slow_retries(run: &mut Run) -> Result<()> {
     run.kill().await?;
 
     // Every slow message fails once more, and the interrupted ones must not stop the traffic to run alone.
-    run.env.wait_until(&format!("select count(*) = 0 {SLEEPING} and backend_start < '{killed_at}'")).await?;
+    run.env.wait_until(&format!("select count(*) = 0 {SLEEPING} and xact_start < '{killed_at}'")).await?;
     run.env
         .execute(&format!(
             "select setval('lone_calls', 0); create temp table earlier as select number, attempts {SLOW}"
@@ -128,6 +128,9 @@ async fn slow_retries(run: &mut Run) -> Result<()> {
 }
 
 async fn silence(run: &mut Run, in_handler: bool, lingers: bool) -> Result<()> {
+    if lingers {
+        run.allow_lingering_sessions();
+    }
     if in_handler {
         let blocker = run.env.block_handler().await?;
         run.env.wait_blocked(1).await?;
@@ -154,6 +157,6 @@ async fn standby(run: &mut Run, port: u16) -> Result<()> {
     let statuses = run.consumer.lines("status ");
     ensure!(ready == 0, "ready on a standby in {ready} of {SAMPLES} samples: {statuses:?}");
     ensure!(statuses.last().is_some_and(|line| line.starts_with("status database")), "{statuses:?}");
-    run.consumer.database.redirect(run.env.scope.addresses().postgres_port);
+    run.consumer.database.redirect(run.delay.port());
     run.catch_up().await
 }

@@ -1,13 +1,15 @@
-//! One consumer under steady traffic: its speed, its backlog and its readiness.
+//! One consumer under steady traffic: its speed, its backlog, its readiness, its sessions and its neighbour.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::LIMIT;
+use testenv::link::delay::Delay;
+use testenv::{LIMIT, Pooler};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::env::TestEnv;
-use crate::loops::{Consumer, Subject};
+use crate::env::{PASSWORD, TestEnv};
+use crate::loops::{Consumer, SHORT_TIMEOUT, Subject};
+use crate::neighbour::{Neighbour, SHORT_REQUEST};
 use crate::traffic::{Traffic, expect_order};
 
 pub(super) const WORKERS: u32 = 2;
@@ -15,8 +17,9 @@ pub(super) const WORKERS: u32 = 2;
 pub(super) const AGGREGATES: u32 = 20;
 /// The traffic as a share of what the consumer can handle.
 const LOAD: f64 = 0.7;
-/// The libraries give up on a silent connection five seconds after this time.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
+const ROUND_TRIP: Duration = Duration::from_millis(100);
+/// The manual allows a process two connections for each worker, and one for heartbeats.
+const SESSIONS: u32 = 2 * WORKERS + 1;
 /// How long a consumer may be ready without handling anything. This allows for the deadlines of a statement and of a
 /// heartbeat, and for two more heartbeats.
 const LONGEST_READY_STALL: Duration = Duration::from_secs(30);
@@ -28,6 +31,10 @@ pub(super) struct Run {
     pub(super) consumer: Consumer,
     pub(super) env: TestEnv,
     pub(super) traffic: Traffic,
+    /// The proxy through which the consumer reaches the primary or its pooler.
+    pub(super) delay: Delay,
+    neighbour: Neighbour,
+    _pooler: Option<Pooler>,
     subject: Subject,
     name: String,
     /// The messages per second that the consumer can handle for one aggregate.
@@ -39,6 +46,10 @@ pub(super) struct Run {
     latest: Sample,
     /// When the consumer last made progress, had nothing to do, or said that it was not ready.
     truthful_at: Instant,
+    /// How many sessions the consumer and its neighbour may have on the server.
+    allowed_sessions: u32,
+    /// For how many samples in a row there have been more.
+    crowded_samples: u32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,7 +64,16 @@ pub(super) struct Sample {
 impl Run {
     /// Starts the consumer and measures its speed.
     pub(super) async fn start(subject: Subject, env: TestEnv, name: String) -> Result<Self> {
-        let consumer = launch(subject, &env).await?;
+        let port = env.scope.addresses().postgres_port;
+        let pooler = if subject.mode.pooled {
+            Some(Pooler::start(port, &env.role, PASSWORD, "").await?)
+        } else {
+            None
+        };
+        let port = pooler.as_ref().map_or(port, Pooler::port);
+        let neighbour = Neighbour::start(&env, port, 1, SHORT_REQUEST).await?;
+        let delay = Delay::start(port, ROUND_TRIP)?;
+        let consumer = launch(subject, &env, &delay).await?;
         consumer.wait_status("ready").await?;
         let mut traffic = Traffic::connect(env.queue.url(), vec![env.queue.clone()]).await?;
         // The first messages open connections and prepare statements.
@@ -66,6 +86,9 @@ impl Run {
             consumer,
             env,
             traffic,
+            delay,
+            neighbour,
+            _pooler: pooler,
             subject,
             name,
             serial_rate,
@@ -73,6 +96,8 @@ impl Run {
             level: 0,
             latest,
             truthful_at,
+            allowed_sessions: SESSIONS + 1,
+            crowded_samples: 0,
         };
         run.report(&format!(
             "handles {serial_rate:.1} messages per second of one aggregate, and {parallel_rate:.1} of many"
@@ -121,7 +146,21 @@ impl Run {
             "ready, but nothing was handled for {stall:.0?}: {:?}",
             self.latest
         );
+        self.check_sessions().await?;
         Ok(self.latest)
+    }
+
+    /// One sample proves nothing, because the session of a closed connection can outlive it for a moment.
+    async fn check_sessions(&mut self) -> Result<()> {
+        let (sessions, allowed) = (self.env.sessions().await?, self.allowed_sessions);
+        self.crowded_samples = if sessions > allowed { self.crowded_samples + 1 } else { 0 };
+        ensure!(self.crowded_samples < 2 * STEADY_SAMPLES, "{sessions} sessions instead of {allowed}");
+        Ok(())
+    }
+
+    /// Allows for a fault that leaves the consumer's present sessions open on the server.
+    pub(super) fn allow_lingering_sessions(&mut self) {
+        self.allowed_sessions += SESSIONS;
     }
 
     /// Waits until the consumer is ready, defers none of the traffic, and keeps the backlog at its earlier level.
@@ -154,7 +193,7 @@ impl Run {
     /// Kills the consumer, and waits until its successor is ready.
     pub(super) async fn kill(&mut self) -> Result<()> {
         // The successor is only starting when the assignment drops the first process.
-        self.consumer = launch(self.subject, &self.env).await?;
+        self.consumer = launch(self.subject, &self.env, &self.delay).await?;
         self.consumer.wait_status("ready").await?;
         self.truthful_at = Instant::now();
         Ok(())
@@ -165,13 +204,14 @@ impl Run {
         self.traffic.drain(&self.env).await?;
         self.report("stops");
         self.consumer.stop().await?;
+        self.neighbour.finish(&self.env).await?;
         eprintln!("{}: passed", self.name);
         Ok(())
     }
 }
 
-async fn launch(subject: Subject, env: &TestEnv) -> Result<Consumer> {
-    subject.start_with(env, |it| it.statement_timeout = Some(STATEMENT_TIMEOUT)).await
+async fn launch(subject: Subject, env: &TestEnv, delay: &Delay) -> Result<Consumer> {
+    subject.start_at(env, delay.port(), |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await
 }
 
 /// Returns the messages per second with which the consumer handles a backlog.

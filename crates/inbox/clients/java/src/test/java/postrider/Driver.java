@@ -1,5 +1,8 @@
 package postrider;
 
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.net.Socket;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
@@ -44,6 +47,9 @@ public final class Driver {
             database.rollback();
         }
         write.fetch(database);
+        if (message.type().equals("query")) {
+            executeLines(new String(message.body()), database);
+        }
         try {
             switch (message.type()) {
                 case "poison" -> throw RejectedException.poison("unknown product");
@@ -52,6 +58,7 @@ public final class Driver {
                 case "rollback" -> database.rollback();
                 case "commit" -> database.commit();
                 case "crash" -> Runtime.getRuntime().halt(1);
+                case "call" -> callService(Integer.parseInt(new String(message.body())));
                 case "busy" -> new CompletableFuture<Boolean>()
                         .completeOnTimeout(true, Long.parseLong(new String(message.body())), TimeUnit.MILLISECONDS)
                         .join();
@@ -65,6 +72,22 @@ public final class Driver {
         }
         if (message.type().equals("commit")) {
             throw new IllegalStateException("the second half failed");
+        }
+    }
+
+    private static void executeLines(String lines, Connection database) throws SQLException {
+        try (var statement = database.createStatement()) {
+            for (var line : lines.split("\n")) {
+                statement.execute(line);
+            }
+        }
+    }
+
+    private static void callService(int port) {
+        try (var service = new Socket("127.0.0.1", port)) {
+            service.getInputStream().readAllBytes();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
         }
     }
 
