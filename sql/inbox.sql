@@ -472,9 +472,12 @@ $$;
 revoke execute on function postrider.inbox_cancel_attempt from public;
 grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 
--- Tells a frozen process from a slow one. A process picks a random positive number, and each of its transactions
--- takes pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the process calls this
--- function every few seconds on another connection.
+-- Tells a frozen process from a slow one. A process picks a random positive number, for all of its transactions or for
+-- each one, and the transaction takes pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the
+-- process calls this function every few seconds on another connection.
+--
+-- Call it in a transaction of its own. That transaction does not wait for synchronous standbys, because a missing
+-- standby would otherwise keep one more session for each heartbeat.
 --
 -- The call clears the caller of suspicion, and casts it on the processes that block the caller, and on those of the
 -- same login that are retrying a deferred message. It returns the backends of those that have not called for 20 seconds
@@ -484,6 +487,7 @@ grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 -- backend is left out if this function's owner may see its state. The caller, who always may, checks that too.
 create or replace function postrider.inbox_heartbeat(process integer)
 returns setof integer language sql security definer set search_path = pg_catalog, pg_temp as $$
+    select set_config('synchronous_commit', 'local', true);
     with held as materialized (
         select l.classid, l.objid, l.pid, l.virtualtransaction from pg_locks l
         where l.locktype = 'advisory' and l.classid in (1886352244, 1886352247) and l.objsubid = 2 and l.pid is not null
@@ -895,7 +899,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 9 $$;
+returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 10 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 
