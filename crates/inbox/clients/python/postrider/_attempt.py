@@ -6,16 +6,16 @@ from contextlib import suppress
 from uuid import uuid4
 
 from . import _sql
-from ._calls import Calls
+from ._calls import LOCK_WAIT, Calls
 from ._job import Job
-from ._model import EarlyError, Inbox, Message, MismatchError, PoisonError, describe, describe_failure
+from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe, describe_failure
 from ._reporter import Reporter
 from ._result import Result
 from ._retry import explain, log
 from ._runtime import Runtime
 from ._store import Store
 from ._transaction import AnyHandler, Progress, RollbackError, State, handle_all
-from ._watch import DeadlineError, Watch
+from ._watch import CrowdedError, DeadlineError, Watch
 
 #: For how many seconds batches take turns after one of them had a conflict.
 _TURNS = 30
@@ -25,6 +25,7 @@ _INTERFERENCE = ("55P03", "57014", "42P07")
 _READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
 
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
+_CONTENDED = "another transaction holds this message or its aggregate"
 
 
 class _BehindDeferredError(Exception):
@@ -46,13 +47,14 @@ class Attempt:
         #: Whether other handlers may be running in this process. Retries run beside even a single worker.
         self.concurrent = store.in_order
 
-    async def check(self) -> None:
+    async def check(self, limits: Limits | None = None) -> None:
         """Raises unless the database accepts a claim. The trial claim is rolled back."""
 
         async def roll_back(_: Watch) -> None:
             raise RollbackError
 
-        await self._transact(self._claim_of(Job(Message(str(uuid4()), b""))), Progress(), roll_back)
+        claim = self._claim_of(Job(Message(str(uuid4()), b"")))
+        await self._transact(claim, Progress(), roll_back, limits=limits)
 
     async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
         """Returns the results of the jobs that were committed, or that of the one that has failed.
@@ -66,18 +68,27 @@ class Attempt:
         try:
             results = await self._handle(jobs, handler)
         except Exception as error:
-            results = [(first, _before_handler(error))]
+            is_contended = _sql.is_timeout(error) and await self._accepts_other_messages()
+            results = [(first, Result("contended", _CONTENDED) if is_contended else _before_handler(error))]
         if len(jobs) > 1 and results and results[0][1].kind == "conflict":
             self._split(results[0][1].text, is_conflict=True)
         try:
-            if results and results[0][1].kind in ("stale", "early", "mismatch", "invalid"):
+            if results and results[0][1].kind in ("stale", "early", "mismatch", "invalid", "contended"):
                 await self._store.cancel_note(first)
         except Exception as error:
-            results = [(first, Result("outage", explain(error), error))]
+            results = [(first, _unavailable(error))]
         seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
         for job in jobs:
             job.seconds = seconds
         return results
+
+    async def _accepts_other_messages(self) -> bool:
+        """Tells a lock on one message from a locked table or an overloaded server."""
+        try:
+            await self.check(Limits(statement_timeout=LOCK_WAIT))
+        except Exception:
+            return False
+        return True
 
     async def _handle(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
         """Claims, handles and commits. Raises if it has not reached a handler."""
@@ -139,10 +150,11 @@ class Attempt:
         progress: Progress,
         work: Callable[[Watch], Awaitable[None]],
         take_turn: bool = False,
+        limits: Limits | None = None,
     ) -> bool:
         """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
         calls, fallbacks = self._calls, self._calls.fallbacks
-        read_committed = fallbacks.read_committed
+        read_committed, limits = fallbacks.read_committed, limits or calls.limits
         try:
             async with calls.watchdog.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
@@ -150,11 +162,11 @@ class Attempt:
                     fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
                 )
                 if progress.one_call:
-                    source, setup = _sql.guard_call(calls.limits, watch.number), []
+                    source, setup = _sql.guard_call(limits, watch.number), []
                 else:
                     turn = [_sql.take_turn(self._inbox)] if take_turn else []
                     source = _sql.ANY_ISOLATION
-                    setup = _sql.setup(calls.limits, watch.number, read_committed) + turn + _sql.GUARD
+                    setup = _sql.setup(limits, watch.number, read_committed) + turn + _sql.GUARD
                 verdict = await watch.fetch(*_sql.claim(arguments, source), setup)
                 self._reporter.database_works()
                 if verdict == "defer":
@@ -175,7 +187,7 @@ class Attempt:
                     raise
             elif not fallbacks.adapt(error, progress.one_call, read_committed):
                 raise
-        return await self._transact(arguments, progress, work, take_turn)
+        return await self._transact(arguments, progress, work, take_turn, limits)
 
     def _split(self, text: str, is_conflict: bool) -> None:
         """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
@@ -198,7 +210,11 @@ def _before_handler(error: Exception) -> Result:
             return Result("invalid", describe(error))
     if _sql.is_about_the_message(error):
         return Result("invalid", explain(error), attempts=1)
-    return Result("conflict" if _sql.is_conflict(error) else "outage", explain(error), error)
+    return Result("conflict", explain(error), error) if _sql.is_conflict(error) else _unavailable(error)
+
+
+def _unavailable(error: Exception) -> Result:
+    return Result("crowded" if isinstance(error, CrowdedError) else "outage", explain(error), error)
 
 
 def _after_handler(error: BaseException, state: State) -> Result:

@@ -1,8 +1,8 @@
 """The blocking consumer loop.
 
-A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the broker
-connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage of
-the database or the parking queue therefore costs at most one delivery, however long it lasts.
+A message is acknowledged only after it was committed, stored or parked, and is never requeued. After a
+subscription has ended, the loop subscribes again only when it can work. An outage of the database or the
+parking queue therefore costs at most one delivery, however long it lasts.
 """
 
 import inspect
@@ -140,7 +140,7 @@ class _Session:
             scheduler.spare,
             self._receive,
             runner.reporter.status,
-            runner.calls.watchdog.raise_if_stuck,
+            lambda: runner.calls.watchdog.raise_if_unable(holds=bool(scheduler.jobs)),
         )
 
     def run(self) -> None:

@@ -63,7 +63,7 @@ class Deferrals(Store):
         return Result(state)
 
     async def _start(self, job: Job, claim: _sql.Claim, alone: bool) -> str:
-        return str(await self._calls.call(_sql.start_in_order(claim, alone)))
+        return str(await self._calls.call(_sql.start_in_order(claim, alone), is_impatient=True))
 
     def _defer(self, job: Job) -> list[_sql.Statement]:
         """The statement that stores a delivery, and alternatives with less text."""

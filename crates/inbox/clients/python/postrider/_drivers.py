@@ -5,12 +5,16 @@ None of them has a client-side timeout, but each ends a wait with an error when 
 """
 
 import socket
+import struct
 import sys
 from types import FrameType
 from typing import Any
 
 import psycopg
 from psycopg.pq import TransactionStatus
+
+#: The fields `tcpi_bytes_acked` and `tcpi_bytes_received` of Linux's `struct tcp_info`.
+_TCP_BYTES = struct.Struct("120xQQ")
 
 
 def shut_down(driver: Any) -> bool:
@@ -33,6 +37,19 @@ def backend_pid(driver: Any) -> int | None:
         return int(connection.get_server_pid() if is_asyncpg else connection.info.backend_pid)
     except Exception:
         return None
+
+
+def traffic(driver: Any) -> tuple[int, int] | None:
+    """The bytes that the connection has received and sent. Only Linux counts them, and only for TCP."""
+    if sys.platform != "linux":
+        return None
+    try:
+        with socket.socket(fileno=socket.dup(_descriptor(driver))) as copy:
+            info = copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES.size)
+        sent, received = _TCP_BYTES.unpack(info)
+    except Exception:
+        return None
+    return (received, sent) if received else None
 
 
 def is_waiting(driver: Any) -> bool | None:

@@ -11,6 +11,7 @@ from ._job import Job
 from ._retry import backoff, explain, log
 from ._runner import Runner
 from ._transaction import AnyHandler
+from ._watch import CrowdedError
 
 
 class Retries:
@@ -78,6 +79,9 @@ class Retries:
         try:
             with _tracing.suppressed():
                 found = await self._deferrals.take(alone)
+        except CrowdedError:
+            self._reporter.status._clear(self)
+            return "idle"
         except Exception as error:
             log.warning("cannot look for due retries: %s", explain(error))
             self._reporter.status._set(self, "database", explain(error))

@@ -1,18 +1,17 @@
-"""Shows other processes that slow transactions are alive, and checks that their sessions are alive too.
+"""Shows other processes that slow transactions are alive, and asks the server what their sessions are doing.
 
-A handler's statements have no deadline. The server's view of the session tells a slow statement from a
-connection that has gone silent.
+The libraries of all languages send the same two statements, which are in crates/inbox/tests/watchdog.json.
+Both leave a role that the application has assumed, because that can neither see nor end its login's sessions.
 """
 
 import json
-import math
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from . import _drivers, _sql, _tracing
+from ._judge import Seen
 from ._retry import explain, log
 from ._runtime import Runtime
-from ._watch import Watch
-from ._watchdog import NoConnectionError
 
 if TYPE_CHECKING:
     from ._calls import Calls
@@ -20,145 +19,109 @@ if TYPE_CHECKING:
 #: The seconds between heartbeats. postrider.inbox_heartbeat allows 20.
 INTERVAL = 3.0
 
-_LOCKS = "select pid from pg_locks where locktype = 'advisory' and classid = 1886352244 and objsubid = 2"
-_NUMBERS = "json_array_elements_text(%s::text::json) as number"
+# The lock finds a session behind a pooler, and the pid finds one whose handler has ended the transaction. The
+# answer to a statement that has just ended may be on its way, so that session counts as working.
+OBSERVE = """select (
+    with marked as materialized (
+        select pid, objid::bigint as number from pg_locks
+        where locktype = 'advisory' and classid = 1886352244 and objsubid = 2)
+    select coalesce(json_object_agg(ours.number, coalesce((
+        select case
+            when a.wait_event = 'SyncRep' then 'committing'
+            when a.state is null or a.state = 'disabled' then 'unknown'
+            when a.state_change > clock_timestamp() - interval '2 seconds' then 'working'
+            when left(a.state, 4) = 'idle' then 'idle'
+            when a.wait_event_type = 'Client' then 'transferring'
+            else 'working' end
+        from pg_stat_activity a left join marked on marked.pid = a.pid and marked.number = ours.number
+        where a.datname = current_database() and (marked.pid is not null or a.pid = ours.backend
+            and a.usename = session_user and a.backend_start < now() - make_interval(secs => ours.age - 1))
+        order by marked.pid limit 1), 'gone')), '{}')::text
+    from json_to_recordset(login.request) as ours (number bigint, backend integer, age float8))
+from (select %s::text::json as request, set_config('role', 'none', true) offset 0) as login"""
 
-# Ending a session that waits for a synchronous standby would reveal a commit that a failover can still lose.
-_TERMINATE = (
-    "select count(pg_terminate_backend(pid)) from pg_stat_activity"
-    " where datname = current_database() and wait_event is distinct from 'SyncRep'"
+# Sends the heartbeats, and terminates the sessions of frozen consumers and of our aborted transactions. The
+# proof and the termination are one statement, because a pooler can give a session to another client at any
+# time. Only a session that waits for its client is terminated, and so never a commit that awaits a standby.
+TERMINATE = """with request as materialized (
+    select * from json_to_record(%s::text::json) as request (live integer[], abandoned integer[])
+), beat as materialized (
+    select live, abandoned,
+        array(select pid from unnest(live) as number, postrider.inbox_heartbeat(number) as pid) as silent
+    from request
+), login as materialized (
+    select *, set_config('role', 'none', true) as role, set_config('synchronous_commit', 'local', true)
+    from beat
 )
-_BEAT = f"select json_agg(pid)::text from {_NUMBERS}, postrider.inbox_heartbeat(number::int) as pid"
-_END_FROZEN = f"{_TERMINATE} and pid in (select number::int from {_NUMBERS})"
-_END_ABANDONED = (
-    f"{_TERMINATE} and usename = session_user"
-    f" and pid in ({_LOCKS} and objid::text in (select number from {_NUMBERS}))"
-)
+select (
+    with doomed as materialized (
+        select a.pid, l.objid::bigint <> all (login.abandoned) as is_frozen
+        from pg_locks l join pg_stat_activity a on a.pid = l.pid
+        where l.locktype = 'advisory' and l.classid = 1886352244 and l.objsubid = 2
+            and a.datname = current_database() and pg_has_role(a.usesysid, 'usage')
+            and a.wait_event_type = 'Client' and l.objid::bigint <> all (login.live)
+            and (l.objid::bigint = any (login.abandoned)
+                or a.pid = any (login.silent) and a.state_change < clock_timestamp() - interval '10 seconds'))
+    select count(case when pg_terminate_backend(pid) and is_frozen then 1 end)::text from doomed)
+from login"""
 
-# The seconds for which each session has been idle, and those of a statement that waits for its client. Both
-# are null if the session is gone. The lock finds a session behind a pooler, and the pid finds one whose
-# handler has ended the transaction.
-_IDLE_TIMES = f"""
-    select json_object_agg(ours.number, (
-        select array[
-            min(case when left(state, 4) = 'idle' then seconds else 0 end),
-            min(case when state = 'active' and wait_event_type = 'Client' then seconds else 0 end)]
-        from (select *, extract(epoch from now() - state_change) as seconds from pg_stat_activity) a
-        where a.pid in ({_LOCKS} and objid = ours.number::oid)
-            or (a.pid = ours.backend and usename = session_user
-                and backend_start < now() - make_interval(secs => ours.age - 1))))::text
-    from json_to_recordset(%s::text::json) as ours (number int, backend int, age float8)"""
+_WITHOUT_HEARTBEAT = TERMINATE.replace("postrider.inbox_heartbeat(number)", "generate_series(1, 0)")
 
 
 class Heartbeats:
     def __init__(self, calls: "Calls", runtime: Runtime) -> None:
         self._calls = calls
         self._runtime = runtime
-        #: For how many deadlines a large result or a COPY may last while both sides wait for each other.
-        #: A slow network looks the same, so the number doubles whenever such a statement has been ended.
-        self._patience = 1
 
     async def run(self) -> None:
         """Runs in the background for as long as a transaction is slow or has been abandoned."""
-        watchdog, failures = self._calls.watchdog, 0
+        watchdog = self._calls.watchdog
         try:
-            while (slow := watchdog.slow()) or watchdog.abandoned:
-                try:
-                    with _tracing.suppressed():
-                        await self._beat([watch.number for watch in slow])
-                        await self._inspect(slow)
-                        await self._end_abandoned()
-                    failures = 0
-                except Exception as error:
-                    log.warning("cannot check for frozen consumers: %s", explain(error))
-                    if _sql.is_connection_error(error) and not _is_pool_exhausted(error):
-                        failures += 1
-                        self._after_failure(error, failures)
+            while watchdog.slow() or watchdog.abandoned:
+                if await self._observe():
+                    await self.look_for_frozen()
                 await self._runtime.pause(INTERVAL)
         finally:
             self._runtime.release()
 
     async def look_for_frozen(self) -> None:
-        """Checks on other processes whose retries are slow."""
+        """Terminates the sessions of a frozen process that blocks this one or is retrying a message."""
+        watchdog = self._calls.watchdog
+        live = [watch.number for watch in watchdog.live()]
+        request = {"live": live or [0], "abandoned": list(watchdog.abandoned)}
         try:
-            with _tracing.suppressed():
-                await self._beat([0])
+            ended = None
+            with self._calls.fallbacks.optional("inbox_heartbeat"):
+                ended = await self._call(TERMINATE, request)
+            if (ended or await self._call(_WITHOUT_HEARTBEAT, request)) != "0":
+                log.warning("terminated %s database sessions of a frozen consumer", ended)
         except Exception as error:
             log.warning("cannot check for frozen consumers: %s", explain(error))
 
-    async def _beat(self, numbers: list[int]) -> None:
-        with self._calls.fallbacks.optional("inbox_heartbeat"):
-            frozen = await self._call(_BEAT, numbers, as_login=False) if numbers else None
-            if frozen and (ended := await self._call(_END_FROZEN, json.loads(str(frozen)))):
-                log.warning("terminated %s database sessions of a frozen consumer", ended)
-
-    async def _end_abandoned(self) -> None:
-        abandoned = self._calls.watchdog.abandoned
-        if numbers := list(abandoned):
-            try:
-                await self._call(_END_ABANDONED, numbers)
-            except Exception as error:
-                if _sql.sqlstate(error) != "42501":
-                    raise
-                log.warning("cannot end the session of a lost connection: %s", explain(error))
-            abandoned.difference_update(numbers)
-
-    async def _inspect(self, slow: list[Watch]) -> None:
+    async def _observe(self) -> bool:
+        """Tells each slow transaction what its session is doing. Returns whether the server has answered."""
         watchdog = self._calls.watchdog
-        if not (watches := [watch for watch in slow if watchdog.limit_of(watch) == math.inf]):
-            return
-        rows = [
-            {"number": it.number, "backend": _drivers.backend_pid(it.driver), "age": it.age} for it in watches
+        waits, abandoned = {watch: watch.wait for watch in watchdog.slow()}, list(watchdog.abandoned)
+        request = [
+            {"number": it.number, "backend": _drivers.backend_pid(it.driver), "age": it.age} for it in waits
         ]
-        idle_times = json.loads(str(await self._call(_IDLE_TIMES, rows)))
-        transfer_limit = watchdog.deadline * self._patience
-        has_ended_transfer = False
-        for watch in watches:
-            (idle, transfer), is_waiting = idle_times[str(watch.number)], _drivers.is_waiting(watch.driver)
-            if idle is None:
-                self._judge(watch, is_waiting is not False)
-            elif not watch.expired:
-                is_stalled = transfer > transfer_limit
-                self._judge(watch, bool(is_waiting) and (idle > watchdog.deadline or is_stalled))
-                has_ended_transfer |= is_stalled and watch.expired
-        if has_ended_transfer:
-            self._patience *= 2
+        sessions: dict[str, Seen] = {}
+        is_reachable = True
+        try:
+            sessions = json.loads(await self._call(OBSERVE, request + [{"number": it} for it in abandoned]))
+        except Exception as error:
+            log.warning("cannot send a heartbeat: %s", explain(error))
+            is_reachable = not _sql.is_connection_error(error)
+        for watch, wait in waits.items():
+            wait.seen = [*wait.seen[-1:], sessions.get(str(watch.number), "unknown")]
+            if wait.seen[-1] == "working":
+                watch.note_answer()
+        for number in abandoned:
+            if sessions.get(str(number)) == "gone":
+                with suppress(ValueError):  # The processor has been closed.
+                    watchdog.abandoned.remove(number)
+        return is_reachable
 
-    def _after_failure(self, error: Exception, failures: int) -> None:
-        """One failure may only show that the heartbeat's own connection was dead."""
-        watchdog = self._calls.watchdog
-        # A server that refuses further connections may still be working on the handler's statement.
-        is_silent = any(isinstance(it, OSError) or _is_named(it, "ConnectionTimeout") for it in _chain(error))
-        for watch in watchdog.slow():
-            if failures > 1:
-                watchdog.report(explain(error))
-            if is_silent and watch.waited > watchdog.deadline:
-                self._judge(watch, _drivers.is_waiting(watch.driver) is True)
-
-    def _judge(self, watch: Watch, is_dead: bool) -> None:
-        watch.strikes = watch.strikes + 1 if is_dead else 0
-        if watch.strikes >= 2:
-            self._calls.watchdog.expire(watch)
-
-    async def _call(self, query: str, argument: object, as_login: bool = True) -> object:
-        statement = _sql.Inline(query), [json.dumps(argument)]
-        return await self._calls.call(statement, is_heartbeat=True, as_login=as_login)
-
-
-def _is_pool_exhausted(error: Exception) -> bool:
-    kind = type(error)
-    return (
-        kind is NoConnectionError
-        or (kind.__module__, kind.__name__) == ("sqlalchemy.exc", "TimeoutError")
-        or any(_is_named(it, "PoolTimeout", "TooManyRequests") for it in _chain(error))
-    )
-
-
-def _chain(error: Exception) -> tuple[BaseException | None, ...]:
-    """An ORM's error and that of its driver."""
-    return error, error.__cause__
-
-
-def _is_named(error: BaseException | None, *names: str) -> bool:
-    """Recognises the errors of packages that may not be installed."""
-    return type(error).__name__ in names
+    async def _call(self, query: str, request: object) -> str:
+        with _tracing.suppressed():
+            return str(await self._calls.call((_sql.Inline(query), [json.dumps(request)]), is_heartbeat=True))

@@ -79,7 +79,7 @@ class Policy(ABC):
                 return Step("store", result, "failed")
             case "poison":
                 return Step("store", result, "poison")
-            case "locked":
+            case "locked" | "crowded":
                 return last.repeat(1, "full" if last.problem == "full" else None)
             case "outage":
                 history.lost = False
@@ -123,6 +123,8 @@ class Parking(Policy):
                 if now - history.early_since < self._limits.early_wait:
                     return Step("wait", pause=0.1)
                 return Step("park", result, "early")
+            case "contended":
+                return Step("wait", pause=5)
             case "mismatch":
                 return Step("park", result, "mismatch")
             case "invalid":
@@ -149,6 +151,9 @@ class Deferring(Policy):
                 return Step("store")
             case "early" | "mismatch" | "crashed":
                 return Step("store", result, result.kind)
+            case "contended":
+                # Unlike "failed", this reason needs no lock that the other transaction may have.
+                return Step("store", result, "early")
             case "invalid":
                 return Step("store", result, "poison")
             case "interrupted":

@@ -122,8 +122,10 @@ class Reporter:
                 log_message(WARNING, message, text, result.text, error=result.error)
             case "outage":
                 log_message(WARNING, message, "cannot use the database, retrying: %s", result.text)
-            case "locked":
+            case "locked" | "contended":
                 log_message(WARNING, message, "waiting for a lock: %s", result.text)
+            case "crowded":
+                log_message(WARNING, message, "waiting for a database connection: %s", result.text)
             case "unparkable":
                 log_message(WARNING, message, "cannot park the message, retrying: %s", result.text)
             case "counted":

@@ -17,6 +17,7 @@ Kind = Literal[
     "behind",  # The aggregate has deferred messages.
     "suspect",  # A process died while this handler and others were running.
     "crashed",  # Crashes have used up the attempts.
+    "contended",  # Another transaction holds the message or its aggregate.
     # An attempt was rolled back.
     "failed",
     "poison",  # The handler raised `PoisonError` or ended the transaction.
@@ -38,6 +39,7 @@ Kind = Literal[
     "unparkable",
     # An attempt or a step could not use the database.
     "outage",
+    "crowded",  # There was no free connection, although the database is answering other transactions.
 ]
 
 _REJECTIONS = {"early": EarlyError, "mismatch": MismatchError, "invalid": PoisonError, "poison": PoisonError}

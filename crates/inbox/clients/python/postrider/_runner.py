@@ -23,6 +23,7 @@ from ._runtime import Runtime
 from ._startup import Startup
 from ._store import Failures, Store
 from ._transaction import AnyHandler
+from ._watch import CrowdedError
 
 #: Publishes a message to the parking queue.
 Park = Callable[[Job], Awaitable[None]]
@@ -58,10 +59,12 @@ class Runner:
     async def check(self, is_partitioned: bool = False) -> None:
         """Raises unless the database is usable. A loop calls this before each subscription."""
         try:
-            self.calls.watchdog.raise_if_stuck()
+            self.calls.watchdog.raise_if_in_trouble()
             await self.attempt.check()
             if is_partitioned:
                 await self.startup.adopt_partitions()
+        except CrowdedError:
+            raise
         except Exception as error:
             self.reporter.status._set(self, "database", explain(error))
             raise
@@ -134,5 +137,7 @@ class Runner:
 
 
 def _unsaved(error: Exception) -> Result:
+    if isinstance(error, CrowdedError):
+        return Result("crowded", str(error), error)
     is_locked = _sql.is_conflict(error) or _sql.sqlstate(error) == "55P03"
     return Result("locked" if is_locked else "outage", explain(error), error)

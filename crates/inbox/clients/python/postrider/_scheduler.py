@@ -37,9 +37,8 @@ class Scheduler:
 
     def receive(self, item: Job | Exception) -> None:
         if isinstance(item, Exception):
-            # RabbitMQ delivers everything again. Finishing the jobs that have begun keeps an outage from
-            # using up their deliveries.
-            self.error, self.jobs = item, [job for job in self.jobs if job.tried or job.running]
+            self.error = item
+            self._drop_returned_jobs()
             return
         kind, key = (item.message.headers.get(name) for name in ("aggregate_type", "aggregate_id"))
         if kind is not None and key is not None:
@@ -101,7 +100,26 @@ class Scheduler:
         settled = [job for job in jobs if job.done]
         for job in settled:
             self.jobs.remove(job)
+        if self.error:
+            self._drop_returned_jobs()
         return settled
+
+    def _drop_returned_jobs(self) -> None:
+        """Forgets the jobs of an ended subscription, which RabbitMQ delivers again.
+
+        A job stays while it is running or has something to record. It also stays during a problem, so that
+        the loop subscribes again only when it can work, and an outage uses up one delivery.
+        """
+        dropped: set[object] = set()
+        kept = []
+        for job in self.jobs:
+            is_unfinished = job.step.problem or job.step.action != "wait" or job.noted
+            if job.running or (is_unfinished and job.key not in dropped):
+                kept.append(job)
+            else:
+                dropped.add(job.key)
+        self.jobs = kept
+        self._full = [job for job in self._full if job in kept]
 
     def _pause(self) -> None:
         self._outages += 1

@@ -50,12 +50,14 @@ FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
 EXTEND = "select postrider.inbox_extend(%s, %s, %s, %s, source => %s)"
 
 
-def setup(limits: Limits, process: int, read_committed: bool, idle_timeout: int = 0) -> list[str]:
+def setup(
+    limits: Limits, process: int, read_committed: bool, idle_timeout: int = 0, lock_timeout: int = 0
+) -> list[str]:
     """Overrides the role's defaults, locally so that a pooler can be used, and names the transaction."""
     return [
         f"set transaction {'isolation level read committed ' if read_committed else ''}read write",
         f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
-        " set_config('lock_timeout', '0', true),"
+        f" set_config('lock_timeout', '{lock_timeout * 1000}', true),"
         f" set_config('idle_in_transaction_session_timeout', '{idle_timeout * 1000}', true),"
         f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
     ]
@@ -190,6 +192,15 @@ def is_conflict(error: BaseException) -> bool:
 
 def is_connection_error(error: BaseException) -> bool:
     return not (code := sqlstate(error)) or code.startswith(("08", "57P"))
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether the error can mean that a pool, a pooler or the server has no connection to spare."""
+    return is_connection_error(error) or sqlstate(error) == "53300"
+
+
+def is_timeout(error: BaseException) -> bool:
+    return sqlstate(error) in ("55P03", "57014")
 
 
 def is_from_standby(error: BaseException) -> bool:

@@ -1,6 +1,7 @@
 """Whether a consumer loop is consuming, and if not, why."""
 
 import threading
+import time
 from typing import Literal, get_args
 
 #: In the order in which they are reported if several apply.
@@ -45,9 +46,18 @@ class Status:
         # Each part of the loop clears only its own problem, so that one that works cannot hide another.
         self._problems: dict[object, tuple[Reason, str]] = {SUBSCRIPTION: _STARTING}
         self._current: tuple[Reason | None, str] = _STARTING
+        #: Since when the database has been unusable without a break.
+        self._unable_since: float | None = None
 
-    def _set(self, source: object, reason: Reason, detail: str) -> None:
+    def _unable_for(self) -> float:
+        since = self._unable_since
+        return 0 if since is None else time.monotonic() - since
+
+    def _set(self, source: object, reason: Reason, detail: str, lasted: float = 0) -> None:
+        """`lasted` is the seconds for which the problem has already existed."""
         with self._lock:
+            if reason == "database":
+                self._unable_since = time.monotonic() - max(lasted, self._unable_for())
             self._problems[source] = (reason, " ".join(detail.split()))
             self._choose()
 
@@ -60,3 +70,5 @@ class Status:
     def _choose(self) -> None:
         problems = sorted(self._problems.values(), key=lambda problem: get_args(Reason).index(problem[0]))
         self._current = problems[0] if problems else (None, "")
+        if self._current[0] != "database":
+            self._unable_since = None

@@ -55,7 +55,8 @@ class Store(ABC):
         ids = (job.message.id if is_text(job.message.id) else None, None)
         try:
             with self._calls.fallbacks.optional("inbox_set_baseline"):
-                await self._calls.call(*(_sql.set_baseline(self._inbox, it, aggregate, seq) for it in ids))
+                statements = [_sql.set_baseline(self._inbox, it, aggregate, seq) for it in ids]
+                await self._calls.call(*statements, is_impatient=True)
         except Exception as error:
             if not _sql.is_unrepresentable(error):
                 raise
@@ -72,7 +73,7 @@ class Failures(Store):
         texts = (job.step.cause.text, as_ascii(job.step.cause.text))
         statements = [_sql.record_failure(self._inbox, job.message, text) for text in texts]
         try:
-            counted = await self._calls.call(*statements)
+            counted = await self._calls.call(*statements, is_impatient=True)
         except Exception as error:
             if not _sql.is_about_the_message(error):
                 raise
@@ -87,7 +88,7 @@ class Failures(Store):
         answer = ""
         statement = _sql.start_attempt(self._inbox, job.message, self._calls.limits, alone)
         with self._calls.fallbacks.optional("inbox_start_attempt"):
-            answer = str(await self._calls.call(statement))
+            answer = str(await self._calls.call(statement, is_impatient=True))
         return answer
 
 

@@ -80,7 +80,7 @@ async def handle_all(
                             watch.driver = argument
                         await handler(message, argument)
                 in_handler = False
-        watch.is_committing = True
+        watch.begin("commit")
         commits = getattr(watch.transaction, "_accepts_commit", False)
         await watch.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
     except BaseException as error:

@@ -1,16 +1,15 @@
-"""A transaction that tells the watchdog what it is waiting for."""
+"""What the watchdog knows about one transaction."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from . import _sql
+from ._judge import Phase, Seen
 
 if TYPE_CHECKING:
     from ._database import AsyncTransaction
-
-Phase = Literal["connecting", "library", "handler", "hooks"]
 
 NO_ANSWER = "the database has not answered in time, so its connection was given up"
 
@@ -19,27 +18,56 @@ class DeadlineError(TimeoutError):
     """The watchdog has ended a wait. This is an outage, whichever statement it has interrupted."""
 
 
-class Watch:
-    """Times are sums of the watchdog's ticks, so they do not advance while the process itself is stalled."""
+class CrowdedError(ConnectionError):
+    """A transaction got no connection, although the database is answering the loop's other ones."""
 
+
+class Clock:
+    """The sum of the watchdog's ticks, which does not advance while the process itself is stalled."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        #: How often the database has answered the loop, and when it last did.
+        self.answers = 0
+        self.answered_at = 0.0
+
+    def count_answer(self) -> None:
+        self.answers += 1
+        self.answered_at = self.now
+
+
+class Wait:
+    """A period without a sign of life. Each sign starts a new one, which makes late observations void."""
+
+    def __init__(self, since: float) -> None:
+        self.since = since
+        #: The last two observations.
+        self.seen: list[Seen] = []
+
+
+class Watch:
     transaction: "AsyncTransaction"
 
-    def __init__(self, number: int, caller: Any, is_heartbeat: bool) -> None:
-        #: Names the transaction in an advisory lock. The SQL functions call this the process.
+    def __init__(self, number: int, caller: Any, clock: Clock, is_heartbeat: bool) -> None:
+        #: Marks the session with an advisory lock. The SQL functions call this the process.
         self.number = number
         #: The thread or task that runs the transaction.
         self.caller = caller
         self.is_heartbeat = is_heartbeat
+        self._clock = clock
+        self.started = clock.now
+        self.earlier_answers = clock.answers
+        self.phase: Phase = "starting"
+        self.wait = Wait(clock.now)
         self.driver: Any = None
-        self.phase: Phase = "connecting"
-        self.is_committing = False
-        self.age = 0.0
-        #: The duration of the current wait.
-        self.waited = 0.0
-        #: How many heartbeats in a row have found that the server is not working for this transaction.
-        self.strikes = 0
-        #: The watchdog has given the transaction up.
-        self.expired = False
+        self.is_connected = False
+        #: The application's code is running after the commit.
+        self.in_hooks = False
+        #: The bytes that the connection had received and sent at the last tick, if that is known.
+        self.traffic: tuple[int, int] | None = None
+        #: The last verdict was not "wait".
+        self.in_trouble = False
+        self.is_aborted = False
         #: The watchdog has found no way to end the wait.
         self.stuck = False
         #: How often the watchdog has cancelled the caller's task.
@@ -47,18 +75,39 @@ class Watch:
         #: The connection has failed, so its session may linger on the server.
         self.broken = False
 
+    @property
+    def age(self) -> float:
+        return self._clock.now - self.started
+
+    @property
+    def waited(self) -> float:
+        return self._clock.now - self.wait.since
+
     def begin(self, phase: Phase) -> None:
-        self.waited, self.strikes, self.phase = 0.0, 0, phase
+        self.restart_wait()
+        self.phase = phase
+
+    def restart_wait(self) -> None:
+        self.wait = Wait(self._clock.now)
+
+    def note_answer(self) -> None:
+        self.restart_wait()
+        if not self.is_heartbeat:
+            self._clock.count_answer()
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
-        if self.expired:
+        if self.is_aborted:
             raise DeadlineError(NO_ANSWER)
-        self.begin("library")
+        self.begin("library" if self.phase == "handler" else self.phase)
         try:
-            return await self.transaction.fetch(query, parameters, setup)
+            value = await self.transaction.fetch(query, parameters, setup)
         except Exception as error:
             self.broken |= _sql.is_connection_error(error)
             raise
+        self.note_answer()
+        if self.phase == "starting":
+            self.phase = "library"
+        return value
 
 
 # The adapters reach the watch through the context, because the public protocols have no place for it.
@@ -73,16 +122,17 @@ def attach(driver: object) -> None:
 
 def has_expired() -> bool:
     watch = current.get()
-    return watch is not None and watch.expired
+    return watch is not None and watch.is_aborted
 
 
 @contextmanager
 def running_hooks() -> Iterator[None]:
     """Surrounds the application's code that runs after a commit, which has no time limit."""
     if watch := current.get():
-        watch.begin("hooks")
+        watch.in_hooks = True
     try:
         yield
     finally:
         if watch:
             watch.begin("library")
+            watch.in_hooks = False

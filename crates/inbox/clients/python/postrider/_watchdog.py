@@ -1,34 +1,39 @@
-"""Gives every wait for the database a deadline, without a timer or a thread for each message."""
+"""Watches every wait for the database, without a timer or a thread for each message.
+
+The rules are in `_judge`. This module collects what they need to know, and carries out their verdicts.
+"""
 
 import asyncio
-import math
 import random
 import threading
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from . import _drivers, _watch
+from . import _drivers, _sql, _watch
 from ._database import AsyncDatabase
+from ._judge import Phase, Waiting, judge, must_resign
 from ._model import Limits
 from ._reporter import Reporter
-from ._retry import log
+from ._retry import explain, log
 from ._runtime import Background, Runtime, Work
-from ._watch import NO_ANSWER, DeadlineError, Watch
+from ._watch import NO_ANSWER, Clock, CrowdedError, DeadlineError, Watch
 
 #: The seconds between two looks at the open transactions.
 TICK = 0.5
 #: The seconds by which a deadline exceeds the statement timeout.
 GRACE = 5.0
 #: The seconds after which a transaction gets its first heartbeat.
-_SLOW = 2
+_SLOW = 1
 #: Longer than the pools of Django and SQLAlchemy wait for a free connection by default.
 _POOL_WAIT = 35
 #: The seconds without a transaction after which the watchdog ends. No pause in an outage is as long.
 _IDLE = 7
+#: Limits the list during a long outage. Heartbeats take the other sessions for frozen if they block anything.
+_MOST_ABANDONED = 1000
 
-
-class NoConnectionError(DeadlineError):
-    """The deadline has passed before there was a connection. The pool may just be too small."""
+_OVERDUE = "the database has not answered in time"
+_NO_STANDBY = "a commit is waiting for a synchronous standby"
 
 
 class Watchdog:
@@ -46,14 +51,17 @@ class Watchdog:
         self._runtime = runtime
         self._reporter = reporter
         self._has_timeout = limits.statement_timeout > 0
-        self.deadline = limits.statement_timeout + GRACE if self._has_timeout else _POOL_WAIT
-        #: The numbers of expired transactions, whose sessions may still hold locks.
-        self.abandoned: set[int] = set()
+        self._deadline = limits.statement_timeout + GRACE if self._has_timeout else _POOL_WAIT
+        self._clock = Clock()
+        #: The numbers of aborted transactions, whose sessions may still hold locks.
+        self.abandoned: deque[int] = deque(maxlen=_MOST_ABANDONED)
         self._open: set[Watch] = set()
         #: Numbers are used again, because they are part of statements that an ORM caches.
         self._free_numbers: list[int] = []
         #: Connecting has passed a deadline. A short one would never let a driver try a URL's second host.
         self._connects_slowly = False
+        #: The number of answers at the time of the problem that the status shows, if there is one.
+        self._reported_at: int | None = None
         self._idle_for = 0.0
         self._lock = threading.Lock()
         self._ticking: Background | None = None
@@ -62,72 +70,44 @@ class Watchdog:
 
     @asynccontextmanager
     async def transaction(self, is_heartbeat: bool = False) -> AsyncIterator[Watch]:
-        """Raises `DeadlineError` in place of any error that follows from an expired deadline."""
+        """Raises `CrowdedError` or `DeadlineError` in place of the errors that follow from those causes."""
         watch = self._add(is_heartbeat)
         token = _watch.current.set(watch)
         raised: BaseException | None = None
         try:
             async with self._database.transaction() as watch.transaction:
+                watch.is_connected = True
                 try:
                     yield watch
-                    watch.is_committing = True
                 except BaseException as error:
                     raised = error
+                    watch.begin("starting" if watch.phase == "starting" else "library")
                     raise
-                finally:
-                    watch.begin("library")
-            if not any(other.expired for other in list(self._open)):
-                self._reporter.status._clear(self)
+                watch.begin("commit")
         except BaseException as error:
             watch.broken |= error is not raised
             is_interrupted = watch.cancellations and isinstance(error, asyncio.CancelledError)
-            if watch.expired and (is_interrupted or isinstance(error, Exception)):
-                kind = NoConnectionError if watch.phase == "connecting" else DeadlineError
-                raise kind(NO_ANSWER) from None
+            is_overdue = watch.is_aborted and (is_interrupted or isinstance(error, Exception))
+            is_refused = isinstance(error, Exception) and _sql.is_refusal(error)
+            if (is_overdue or is_refused) and watch.phase == "starting" and self._is_answered(watch):
+                raise CrowdedError("none became free in time" if is_overdue else explain(error)) from None
+            if is_overdue:
+                raise DeadlineError(NO_ANSWER) from None
             raise
         finally:
             self._remove(watch)
             _watch.current.reset(token)
 
+    def live(self) -> list[Watch]:
+        """The transactions that the process still stands behind."""
+        return [watch for watch in list(self._open) if not (watch.is_heartbeat or watch.is_aborted)]
+
     def slow(self) -> list[Watch]:
         """The transactions that need heartbeats."""
-        return [
-            watch
-            for watch in list(self._open)
-            if watch.age >= _SLOW
-            and watch.phase in ("library", "handler")
-            and not (watch.is_heartbeat or watch.expired)
-        ]
-
-    def limit_of(self, watch: Watch) -> float:
-        """The seconds that the current wait may take."""
-        if watch.phase in ("handler", "hooks"):
-            return math.inf
-        if watch.expired:
-            return GRACE
-        if watch.phase == "connecting":
-            is_patient = watch.is_heartbeat or self._connects_slowly
-            return max(self.deadline, _POOL_WAIT) if is_patient else self.deadline
-        if watch.is_heartbeat:
-            return min(self.deadline, 2 * GRACE)
-        return self.deadline if self._has_timeout else math.inf
-
-    def expire(self, watch: Watch) -> None:
-        """Ends the wait of a transaction. Cancelling its task is the second choice."""
-        if watch not in self._open:
-            return
-        is_repeated, watch.expired, watch.waited = watch.expired, True, 0.0
-        self._connects_slowly |= watch.phase == "connecting"
-        if not (watch.is_heartbeat and watch.phase == "connecting"):
-            self.report(NO_ANSWER)
-        if _drivers.shut_down(watch.driver) and not is_repeated:
-            return
-        if not (self._runtime.interrupt(watch) or watch.is_heartbeat or watch.stuck):
-            watch.stuck = True
-            log.warning("a wait for the database cannot be ended: set the driver's own timeouts")
+        return [it for it in self.live() if it.age >= _SLOW and it.is_connected and not it.in_hooks]
 
     def commits(self) -> list[Watch]:
-        return [watch for watch in self._open if watch.is_committing and watch.phase == "library"]
+        return [watch for watch in self._open if watch.phase == "commit" and not watch.in_hooks]
 
     async def finish_commits(self) -> None:
         """Waits for the running commits, and gives up those that take long. Call it before cancelling tasks.
@@ -140,16 +120,19 @@ class Watchdog:
                 return
             if step == 100:
                 for watch in commits:
-                    self.expire(watch)
+                    self._abort(watch)
             await self._runtime.pause(GRACE / 100)
 
-    def report(self, problem: str) -> None:
-        """Makes the status `database` until a transaction commits."""
-        self._reporter.status._set(self, "database", problem)
+    def raise_if_in_trouble(self) -> None:
+        """Keeps a loop from subscribing while one of its transactions is overdue."""
+        if any(watch.in_trouble for watch in list(self._open)):
+            raise DeadlineError(f"{_OVERDUE}, so the queue is left to other consumers")
 
-    def raise_if_stuck(self) -> None:
-        if any(watch.stuck for watch in list(self._open)):
-            raise DeadlineError("the database does not answer, so the queue is left to other consumers")
+    def raise_if_unable(self, holds: bool) -> None:
+        """Ends the subscription of a loop that cannot work. `holds` is whether it has any deliveries."""
+        status = self._reporter.status
+        if must_resign(status._unable_for(), self._deadline, holds):
+            raise DeadlineError(f"the queue is left to other consumers: {status.detail}")
 
     def close(self) -> None:
         """Ends the heartbeats, which must not open a connection after the processor was closed."""
@@ -163,7 +146,7 @@ class Watchdog:
         with self._lock:
             free = self._free_numbers
             number = free.pop() if free else random.SystemRandom().randrange(1, 2**31)
-            watch = Watch(number, self._runtime.caller(), is_heartbeat)
+            watch = Watch(number, self._runtime.caller(), self._clock, is_heartbeat)
             if self._ticking is None or self._ticking.done():
                 self._ticking = self._runtime.spawn("postrider-watchdog", self._run)
             self._open.add(watch)
@@ -176,26 +159,104 @@ class Watchdog:
         if watch.cancellations and hasattr(watch.caller, "uncancel"):
             for _ in range(watch.cancellations):
                 watch.caller.uncancel()
-        if watch.expired and watch.phase != "connecting" and not watch.is_heartbeat:
-            self.abandoned.add(watch.number)
-        elif not (watch.broken or watch.expired):
+        if not (watch.broken or watch.is_aborted):
             self._free_numbers.append(watch.number)
+        self._clear_if_recovered()
 
     async def _run(self) -> None:
         while True:
             await self._runtime.pause(TICK)
             with self._lock:
                 watches = list(self._open)
+                self._clock.now += TICK
                 self._idle_for += TICK
                 if not watches and self._idle_for > _IDLE:
                     self.abandoned.clear()
                     self._reporter.status._clear(self)
                     self._ticking = None
                     return
-            for watch in watches:
-                watch.age += TICK
-                watch.waited += TICK
-                if watch.waited > self.limit_of(watch):
-                    self.expire(watch)
+            watches = [watch for watch in watches if watch.age > TICK]
+            # The signs of life of each transaction count for the verdicts on the others.
+            for watch, waiting in [(watch, _look_at(watch)) for watch in watches]:
+                self._examine(watch, waiting)
+            self._clear_if_recovered()
             if (self.abandoned or self.slow()) and (self._beating is None or self._beating.done()):
                 self._beating = self._runtime.spawn("postrider-heartbeat", self._heartbeats)
+
+    def _examine(self, watch: Watch, waiting: Waiting) -> None:
+        phase, seen, answered = self._phase_of(watch), watch.wait.seen, self._is_answered(watch)
+        late = watch.waited > self._limit_of(watch) and not watch.in_hooks
+        verdict = judge(phase, late, seen, waiting, watch.traffic is not None, answered)
+        if verdict == "unready":
+            self._report(watch, _NO_STANDBY if seen[-1:] == ["committing"] else _OVERDUE)
+        elif verdict == "abort" and not (phase == "heartbeat" or (phase == "starting" and answered)):
+            self._report(watch, NO_ANSWER)
+        elif phase != "aborted":
+            watch.in_trouble &= watch.is_aborted and not answered
+        if verdict == "abort" or (late and phase == "aborted"):
+            self._abort(watch)
+
+    def _phase_of(self, watch: Watch) -> Phase:
+        if watch.is_heartbeat:
+            return "heartbeat"
+        if watch.is_aborted and watch.phase != "starting":
+            return "aborted"
+        # Without a statement timeout, a statement of the library can take any time, like a commit.
+        return "commit" if watch.phase == "library" and not self._has_timeout else watch.phase
+
+    def _limit_of(self, watch: Watch) -> float:
+        """The seconds for which the connection may show no sign of life."""
+        if watch.is_aborted:
+            return GRACE
+        if not watch.is_connected and (watch.is_heartbeat or self._connects_slowly):
+            return max(self._deadline, _POOL_WAIT)
+        return min(self._deadline, 2 * GRACE) if watch.is_heartbeat else self._deadline
+
+    def _is_answered(self, watch: Watch) -> bool:
+        """Whether the loop is working although this transaction gets no answer."""
+        clock = self._clock
+        if watch.is_heartbeat or not clock.answers or clock.now - clock.answered_at > self._deadline / 2:
+            return False
+        others = (other for other in self.live() if other is not watch)
+        return clock.answers > watch.earlier_answers or any(other.phase != "starting" for other in others)
+
+    def _abort(self, watch: Watch) -> None:
+        """Ends the wait of a transaction. Cancelling its task is the second choice."""
+        if watch not in self._open:
+            return
+        is_repeated, watch.is_aborted = watch.is_aborted, True
+        watch.restart_wait()
+        self._connects_slowly |= not (watch.is_connected or watch.is_heartbeat)
+        if watch.is_connected and not (is_repeated or watch.is_heartbeat):
+            self.abandoned.append(watch.number)
+        if _drivers.shut_down(watch.driver) and not is_repeated:
+            return
+        if not self._runtime.interrupt(watch) and watch.in_trouble and not watch.stuck:
+            watch.stuck = True
+            log.warning("a wait for the database cannot be ended: set the driver's own timeouts")
+
+    def _report(self, watch: Watch, problem: str) -> None:
+        watch.in_trouble = True
+        self._reported_at = self._clock.answers
+        self._reporter.status._set(self, "database", problem, self._deadline)
+
+    def _clear_if_recovered(self) -> None:
+        if self._reported_at is None or self._clock.answers == self._reported_at:
+            return
+        if not any(watch.in_trouble for watch in list(self._open)):
+            self._reported_at = None
+            self._reporter.status._clear(self)
+
+
+def _look_at(watch: Watch) -> Waiting:
+    """Notes the signs of life that the driver shows, and returns whether a handler is waiting for it."""
+    if watch.is_aborted or watch.phase == "starting":
+        return "yes"
+    earlier, traffic = watch.traffic, _drivers.traffic(watch.driver)
+    watch.traffic = traffic
+    if earlier and traffic and traffic[0] != earlier[0]:
+        watch.note_answer()
+    is_waiting = _drivers.is_waiting(watch.driver) if watch.phase == "handler" else True
+    if is_waiting is False or (earlier and traffic and traffic != earlier):
+        watch.restart_wait()
+    return "unknown" if is_waiting is None else "yes" if is_waiting else "no"

@@ -3,6 +3,7 @@
 import select
 import socket
 import threading
+import time
 from contextlib import suppress
 
 from sqlalchemy import make_url
@@ -18,6 +19,8 @@ class Proxy:
         self.cut_at: bytes | None = None
         #: Whether the sessions of silent connections stay on the server.
         self.lingers = True
+        #: The seconds between two full buffers of a large result.
+        self.pause = 0.0
         self.cuts = 0
         #: How many silent connections their clients have tried to use.
         self.used_while_silent = 0
@@ -48,6 +51,8 @@ class Proxy:
                 if not data:
                     return
                 (server if source is client else client).sendall(data)
+                if len(data) > 10000:
+                    time.sleep(self.pause)
             is_goodbye = data[:1] in (b"", b"X")
             self.used_while_silent += source is client and not is_goodbye
             if not self.lingers:

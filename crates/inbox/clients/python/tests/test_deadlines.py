@@ -16,7 +16,7 @@ from proxy import Proxy
 from subjects import KINDS, Subject, for_each
 from test_adapters import URL, message, sql
 
-from postrider import Limits, Processor, Transaction
+from postrider import Limits, Message, Processor, Transaction
 from postrider._database import Pool
 
 SQLALCHEMY = ("sqlalchemy", "asyncpg", "sqlalchemy asyncio")
@@ -96,6 +96,37 @@ class Deadlines(unittest.TestCase):
         with Subject("psycopg", timeout=0.5) as subject:
             self.assertEqual(subject.process(then=read), "process")
 
+    def test_a_result_may_flow_slowly(self) -> None:
+        def check(kind: str) -> None:
+            with closing(Proxy(URL)) as proxy, Subject(kind, proxy.url, 0.5) as subject:
+                proxy.pause = 0.1
+                started = time.monotonic()
+                query = "select repeat('x', 65536) from generate_series(1, 40)"
+                self.assertEqual(subject.process("set local statement_timeout = 0", query), "process")
+                self.assertGreater(time.monotonic() - started, 4)
+
+        with patch("postrider._watchdog.Watchdog._abort") as abort:
+            for_each(self, check)
+        self.assertEqual([call for call in abort.call_args_list if not call.args[0].is_heartbeat], [])
+
+    def test_a_loop_whose_handler_is_answered_stays_ready_without_heartbeats(self) -> None:
+        with Subject("sqlalchemy", URL, 0.5, pool_size=1, max_overflow=0, pool_timeout=0.1) as subject:
+            status = subject.processor._runner.reporter.status
+
+            def poll(_: object) -> None:
+                self.assertEqual(subject.processor.run_due(lambda *_: None), 0)
+
+            with patch.object(status, "_set", wraps=status._set) as reported:
+                self.assertEqual(subject.process(*["select pg_sleep(0.2)"] * 15, then=poll), "process")
+            self.assertEqual(reported.call_args_list, [])
+
+    def test_a_message_that_a_hung_handler_holds_is_stored(self) -> None:
+        with Subject("psycopg", timeout=0.5) as subject, psycopg.connect(URL) as hung:
+            held = Message("E-1", b"", redelivered=True)
+            hung.execute("select postrider.inbox_claim(%s, 'E-1')", [subject.consumer])
+            self.assertEqual(subject.processor.process(held, lambda *_: None), "deferred")
+            self.assertNotEqual(subject.processor._runner.reporter.status.reason, "database")
+
     def test_a_cancellation_is_not_passed_on_to_a_commit(self) -> None:
         slow_commit = """
             create temporary table slow (id int);
@@ -111,7 +142,7 @@ class Deadlines(unittest.TestCase):
             while not (task.done() or sql(waiting, blocker.info.backend_pid)):
                 it.finish(asyncio.sleep(0.05))
             task.cancel()
-            with patch("postrider._heartbeats._END_ABANDONED", "select %s"):
+            with patch("postrider._heartbeats.TERMINATE", "select '0', %s::text"):
                 self.assertRaises(asyncio.CancelledError, it.finish, task)
             self.assertEqual(sql(waiting, blocker.info.backend_pid), 1)
 
@@ -133,7 +164,7 @@ class Deadlines(unittest.TestCase):
             thread.start()
             with self.assertRaisesRegex(TimeoutError, "left to other consumers"):
                 while thread.is_alive():
-                    runner.calls.watchdog.raise_if_stuck()
+                    runner.calls.watchdog.raise_if_unable(holds=False)
                     time.sleep(0.05)
             self.assertEqual(runner.reporter.status.reason, "database")
             connected.set()

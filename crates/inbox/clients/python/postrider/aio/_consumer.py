@@ -123,7 +123,7 @@ async def _subscribe(
         scheduler.spare,
         lambda item: loop.call_soon_threadsafe(receive, item),
         runner.reporter.status,
-        runner.calls.watchdog.raise_if_stuck,
+        lambda: runner.calls.watchdog.raise_if_unable(holds=bool(scheduler.jobs)),
     )
     try:
         while not (scheduler.finished and scheduler.error):

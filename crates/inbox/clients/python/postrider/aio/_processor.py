@@ -194,7 +194,7 @@ class _Tasks(Runtime):
         return asyncio.current_task()
 
     def interrupt(self, watch: Watch) -> bool:
-        if watch.is_committing:  # See `Watchdog.finish_commits`.
+        if watch.phase == "commit":  # See `Watchdog.finish_commits`.
             return False
         watch.cancellations += 1
         return bool(watch.caller.cancel())
