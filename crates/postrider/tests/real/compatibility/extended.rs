@@ -190,8 +190,8 @@ async fn pending_polled_events_and_an_open_gap_survive_an_upgrade() -> Result<()
     let fresh = empty_database(&server).await?;
     expect(&fresh.admin, "init --roles --source polling", 0).await?;
     let interface = scenario::run_polling(&fresh, true).await?;
+    expect_entries("polling-interface.txt", &interface)?;
     for release in releases_with("polling.dump")? {
-        expect_entries(&release.join("polling-interface.txt"), &interface)?;
         for upgrade_first in [false, true] {
             println!("{}, upgraded first: {upgrade_first}", release.display());
             let env = load(&server, &release, "polling.dump").await?;

@@ -1,9 +1,10 @@
 //! Compatibility with earlier releases.
 //!
-//! Each folder in `tests/releases` was recorded from one release's binary: its public interface, its example
-//! configuration, and a dump of the database that [`scenario`] left behind. Releases that can poll also have
+//! Each folder in `tests/releases` was recorded from one release's binary: its example configuration, and a
+//! dump of the database that [`scenario`] left behind. Releases that can poll also have
 //! a polling database and the values of their Helm chart. The dumps of releases that can schedule events also hold
 //! the events of [`waiting`], since 0.3.0 timers, and since 0.4.0 an erasure and [`deferred`] messages.
+//! Beside the folders, two lists have the public interfaces of all releases, and are only ever added to.
 //! `docs/development.md` explains how to record another.
 
 mod deferred;
@@ -28,7 +29,8 @@ const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 const RECORDED_NAME: &str = "recorded_shop";
 
 fn releases() -> Result<Vec<PathBuf>> {
-    let folders = std::fs::read_dir(RELEASES)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let entries = std::fs::read_dir(RELEASES)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let folders: Vec<_> = entries.into_iter().filter(|entry| entry.is_dir()).collect();
     ensure!(folders.len() >= 2, "recorded releases are missing: {folders:?}");
     Ok(folders)
 }
@@ -40,10 +42,10 @@ pub(crate) fn releases_with(file: &str) -> Result<Vec<PathBuf>> {
     Ok(folders)
 }
 
-fn expect_entries(recording: &Path, current: &Interface) -> Result<()> {
-    let recorded = std::fs::read_to_string(recording)?;
+fn expect_entries(list: &str, current: &Interface) -> Result<()> {
+    let recorded = std::fs::read_to_string(Path::new(RELEASES).join(list))?;
     let missing: Vec<&str> = recorded.lines().filter(|entry| !current.0.contains(*entry)).collect();
-    ensure!(missing.is_empty(), "{} has entries that are gone: {missing:#?}", recording.display());
+    ensure!(missing.is_empty(), "{list} has entries that are gone: {missing:#?}");
     Ok(())
 }
 
@@ -55,8 +57,5 @@ async fn no_released_interface_entry_has_disappeared() -> Result<()> {
     scenario::use_partitions(&env, &env.admin.expect(&["sql", "outbox_partitioned"]).await?, &mut current)
         .await?;
     current.add_chart_values(include_str!("../../../dist/helm/postrider/values.schema.json"))?;
-    for release in releases()? {
-        expect_entries(&release.join("interface.txt"), &current)?;
-    }
-    Ok(())
+    expect_entries("interface.txt", &current)
 }

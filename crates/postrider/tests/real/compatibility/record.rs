@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 
 use super::interface::Interface;
-use super::{RECORDED_NAME, scenario, waiting};
+use super::{RECORDED_NAME, RELEASES, scenario, waiting};
 use crate::support::TestEnv;
 
 const CHART: &str = "crates/postrider/dist/helm/postrider";
@@ -27,7 +27,6 @@ pub(super) async fn if_requested() -> Result<()> {
     let folder = Path::new("tests/releases").join(&revision);
     std::fs::create_dir_all(&folder)?;
     let write = |name: &str, text: &str| std::fs::write(folder.join(name), text);
-    let lines = |entries: &BTreeSet<String>| entries.iter().cloned().collect::<Vec<_>>().join("\n") + "\n";
 
     let env = empty_database().await?;
     let mut interface = scenario::run(&env).await?;
@@ -49,16 +48,33 @@ pub(super) async fn if_requested() -> Result<()> {
         write("fleet.yaml", example.context("find the chart's example")?)?;
         interface.add_chart_values(&released(&format!("{CHART}/values.schema.json"))?)?;
     }
-    write("interface.txt", &lines(&interface.0))?;
+    add_entries("interface.txt", &interface.0, &revision)?;
 
     if released("sql/polling.sql").is_ok() {
         let env = empty_database().await?;
         let polling = scenario::run_polling(&env, can_schedule).await?;
-        write("polling-interface.txt", &lines(&(&polling.0 - &interface.0)))?;
+        add_entries("polling-interface.txt", &(&polling.0 - &interface.0), &revision)?;
         env.execute(&released("sql/roles.sql")?).await?;
         write("polling.dump", &dump(&env)?)?;
     }
     Ok(())
+}
+
+/// Adds a release's entries to a list, except for SQL functions that only other SQL functions call.
+fn add_entries(list: &str, entries: &BTreeSet<String>, revision: &str) -> Result<()> {
+    let path = Path::new(RELEASES).join(list);
+    let mut all: BTreeSet<String> = std::fs::read_to_string(&path)?.lines().map(str::to_owned).collect();
+    for entry in entries - &all {
+        if let Some(function) = entry.strip_prefix("function ").and_then(|rest| rest.split(' ').next()) {
+            let mut grep = Command::new("git");
+            grep.args(["grep", "--quiet", "--word-regexp", function, revision, "--"]);
+            if !grep.args([":/crates", ":/docs/sql.md", ":/!*/tests/*"]).status()?.success() {
+                continue;
+            }
+        }
+        all.insert(entry);
+    }
+    Ok(std::fs::write(path, Vec::from_iter(all).join("\n") + "\n")?)
 }
 
 /// Dumps only what defines the database: no comments, psql commands or version-specific settings.
