@@ -27,8 +27,13 @@ async fn install(language: Language, tool: &str, before: &str, after: &str) -> R
 
 #[tokio::test]
 async fn pip() -> Result<()> {
-    let before = "python3 -m venv .venv\n. .venv/bin/activate";
-    install(Language::Python, "pip", before, "python -c 'from postrider import consume'").await
+    // The clone has no symbolic links, like those of Git for Windows.
+    let before = "export GIT_CONFIG_COUNT=3 GIT_CONFIG_KEY_2=core.symlinks GIT_CONFIG_VALUE_2=false
+        python3 -m venv .venv
+        . .venv/bin/activate";
+    let after = r#"python -c 'from postrider import consume'
+        cmp .venv/lib/*/site-packages/postrider/sql/inbox.sql "$CHECKOUT/sql/inbox.sql""#;
+    install(Language::Python, "pip", before, after).await
 }
 
 #[tokio::test]
