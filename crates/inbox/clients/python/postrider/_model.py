@@ -147,12 +147,22 @@ class PoisonError(RejectedError):
     reason = "poison"
 
 
+#: Errors that do not derive from `Exception`. The last two come from PyO3, and from gevent or eventlet.
+_ERRORS = ("CancelledError", "GeneratorExit", "PanicException", "Timeout")
+
+
 def asks_to_exit(error: BaseException) -> bool:
     """Whether an exception is a request to stop the program, which usually comes from a signal handler.
 
-    Any other exception of the application's code is a failure, even if it does not derive from `Exception`.
+    By convention, a class derives directly from `BaseException` for that purpose. Some runtimes and packages
+    also do so for errors, and those are failures of the message.
     """
-    return isinstance(error, SystemExit | KeyboardInterrupt) or type(error).__name__ == "GreenletExit"
+    if isinstance(error, Exception) or type(error) is BaseException:
+        return False
+    names = {kind.__name__ for kind in type(error).__mro__}
+    if "BaseExceptionGroup" in names:
+        return any(map(asks_to_exit, getattr(error, "exceptions", ())))
+    return names.isdisjoint(_ERRORS)
 
 
 def describe(error: BaseException) -> str:

@@ -106,6 +106,7 @@ class Applications(unittest.TestCase):
                 StopIteration,
                 TimeoutError,
                 StrangeError,
+                type("PanicException", (BaseException,), {}),
             )
             with Subject(kind) as subject:
                 for error in (caused, *(it() for it in types)):
@@ -116,8 +117,11 @@ class Applications(unittest.TestCase):
         for_each(self, check)
 
     def test_a_request_to_exit_is_passed_on(self) -> None:
+        class Shutdown(BaseException):
+            pass
+
         with Subject("psycopg") as subject:
-            for kind in (SystemExit, KeyboardInterrupt):
+            for kind in (SystemExit, KeyboardInterrupt, Shutdown):
                 self.assertRaises(kind, subject.process, then=partial(throw, kind()))
 
     def test_looking_for_retries_makes_no_spans(self) -> None:
