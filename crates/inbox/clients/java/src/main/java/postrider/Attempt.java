@@ -28,11 +28,13 @@ final class Attempt {
     /** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
     private static final String INTERFERENCE = "55P03|57014|42P07";
 
+    private static final String CONTENDED = "another transaction holds this message or its aggregate";
     private static final String ENDED =
             "the handler committed or rolled back, and may have written outside the transaction: ";
 
     /** These results leave no row in the inbox that would replace the note of a started attempt. */
-    private static final List<Kind> UNCLAIMED = List.of(Kind.STALE, Kind.EARLY, Kind.MISMATCH, Kind.INVALID);
+    private static final List<Kind> UNCLAIMED =
+            List.of(Kind.STALE, Kind.EARLY, Kind.MISMATCH, Kind.INVALID, Kind.CONTENDED);
 
     record JobResult(Job job, Result result) {}
 
@@ -53,10 +55,7 @@ final class Attempt {
 
     /** Throws unless the database accepts a claim. The trial claim is rolled back. */
     void check(Store store) throws Exception {
-        var trial = Claim.of(inbox, new Message(UUID.randomUUID().toString(), new byte[0]), store.inOrder());
-        transact(trial, new Progress(), false, connection -> {
-            throw new Rollback();
-        });
+        tryClaim(store, "");
         store.check();
     }
 
@@ -71,7 +70,7 @@ final class Attempt {
         try {
             results = handle(jobs, handler, store);
         } catch (Exception error) {
-            results = List.of(new JobResult(first, beforeHandler(error)));
+            results = List.of(new JobResult(first, beforeHandler(error, store)));
         }
         long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
         jobs.forEach(job -> job.nanos = nanos);
@@ -82,7 +81,7 @@ final class Attempt {
             try {
                 store.cancelNote(first);
             } catch (Exception error) {
-                return List.of(new JobResult(first, beforeHandler(error)));
+                return List.of(new JobResult(first, beforeHandler(error, store)));
             }
         }
         return results;
@@ -105,11 +104,13 @@ final class Attempt {
         var progress = new Progress();
         boolean committed = false;
         try {
-            committed = transact(claim, progress, jobs.size() > 1 && turnsUntil - System.nanoTime() > 0, it -> {
+            boolean takesTurn = jobs.size() > 1 && turnsUntil - System.nanoTime() > 0;
+            committed = transact(claim, progress, takesTurn ? batchLock() : "", (connection, watch) -> {
                 if (isConcurrent && isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(it, calls.transactions, job -> claim(job, store), jobs, observed, isStopping);
+                progress.handleAll(connection, watch, calls.transactions, job -> claim(job, store), jobs, observed,
+                        isStopping);
             });
         } catch (Calls.Silence outage) {
             throw outage;
@@ -153,21 +154,27 @@ final class Attempt {
         return job.taken == null ? claim : claim.forRetry(job.taken);
     }
 
-    /** Claims a message in a new transaction and runs the work. Returns whether it committed. */
-    private boolean transact(Claim claim, Progress progress, boolean takeTurn, Transactions.Work work)
-            throws Exception {
+    /** Claims a message that does not exist, and rolls that back. */
+    private void tryClaim(Store store, String prelude) throws Exception {
+        var trial = Claim.of(inbox, new Message(UUID.randomUUID().toString(), new byte[0]), store.inOrder());
+        transact(trial, new Progress(), prelude, (connection, watch) -> {
+            throw new Rollback();
+        });
+    }
+
+    /** Runs the statements of the prelude, the claim and the work in a transaction. Returns whether it committed. */
+    private boolean transact(Claim claim, Progress progress, String prelude, Calls.Work work) throws Exception {
         boolean wasReadCommitted = calls.fallbacks.readCommitted();
-        var setup = calls.setup(wasReadCommitted, 0) + (takeTurn ? batchLock() : "") + Progress.GUARD;
+        var setup = calls.setup(wasReadCommitted, 0) + prelude + Progress.GUARD;
         try {
             calls.transact((connection, watch) -> {
-                var verdict = claim.query().after(setup, watch.number).fetch(connection)[0];
-                watch.hasClaimed = true;
+                var verdict = Calls.start(connection, watch, setup, claim.query())[0];
                 reporter.databaseWorks();
                 // An implementation of Transactions may repeat the transaction by itself.
                 progress.verdicts.clear();
                 progress.failure = null;
                 progress.verdicts.add(Verdict.parse(verdict));
-                work.run(connection);
+                work.run(connection, watch);
             });
             return true;
         } catch (Rollback expected) {
@@ -177,7 +184,7 @@ final class Attempt {
                 throw error;
             }
         }
-        return transact(claim, progress, takeTurn, work);
+        return transact(claim, progress, prelude, work);
     }
 
     /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried. */
@@ -196,9 +203,13 @@ final class Attempt {
     }
 
     /** Classifies an error of the claim. */
-    private static Result beforeHandler(Exception error) throws InterruptedException {
+    private Result beforeHandler(Exception error, Store store) throws InterruptedException {
         throwIfInterrupted(error);
-        if (error instanceof Claim.MustDefer) {
+        if (error instanceof Calls.Crowded) {
+            return new Result(Kind.CROWDED, error.getMessage(), error);
+        } else if (Query.isTimeout(error) && acceptsOtherClaims(store)) {
+            return new Result(Kind.CONTENDED, CONTENDED, null);
+        } else if (error instanceof Claim.MustDefer) {
             return new Result(Kind.BEHIND);
         } else if (error instanceof RejectedException rejection) {
             var kind = switch (rejection.reason()) {
@@ -211,6 +222,17 @@ final class Attempt {
             return new Result(Kind.INVALID, Query.describe(error), null);
         }
         return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.OUTAGE, Outage.describe(error), error);
+    }
+
+    /** Tells a lock on one message from a problem of the whole inbox, such as a locked table. */
+    private boolean acceptsOtherClaims(Store store) throws InterruptedException {
+        try {
+            tryClaim(store, "set local statement_timeout = '3s';");
+            return true;
+        } catch (Exception error) {
+            throwIfInterrupted(error);
+            return false;
+        }
     }
 
     /** Classifies an error of the handler or the commit. */

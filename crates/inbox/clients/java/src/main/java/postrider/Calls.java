@@ -4,6 +4,7 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicReference;
 import org.postgresql.PGConnection;
+import postrider.Judge.Phase;
 
 /** Runs the transactions of a processor, each under the watchdog's deadlines. It is thread-safe. */
 final class Calls {
@@ -20,7 +21,16 @@ final class Calls {
         }
     }
 
-    /** The statements of a transaction, of which the first must include {@link #setup}. */
+    /** A transaction has found no free connection, while the database is answering the others. */
+    static final class Crowded extends SQLException {
+        private static final long serialVersionUID = 1;
+
+        Crowded(Exception cause) {
+            super(Outage.describe(cause), "08004", cause);
+        }
+    }
+
+    /** The statements of a transaction, of which the first must be run by {@link #start}. */
     interface Work {
         void run(Connection database, Watch watch) throws Exception;
     }
@@ -39,15 +49,17 @@ final class Calls {
 
     /** Runs a query in a READ COMMITTED transaction of its own. */
     String[] call(Query query) throws Exception {
-        var row = new AtomicReference<String[]>();
-        // If the connection dies before the commit, the server must release the locks by itself.
-        transact((database, watch) -> row.set(query.after(setup(true, 20_000), watch.number).fetch(database)));
-        return row.get();
+        return call(query, false);
     }
 
     /** Like {@link #call}, for a query that recurs without any message and so should not be traced. */
     String[] poll(Query query) throws Exception {
         return Tracing.unsampled(() -> call(query));
+    }
+
+    /** Like {@link #poll}, for the watchdog's own queries. */
+    String[] heartbeat(Query query) throws Exception {
+        return Tracing.unsampled(() -> call(query, true));
     }
 
     /**
@@ -61,16 +73,17 @@ final class Calls {
                 + " select pg_advisory_xact_lock_shared(1886352244, ?);";
     }
 
+    /** Runs a transaction's first query, in one round trip with statements that begin with those of {@link #setup}. */
+    static String[] start(Connection database, Watch watch, String setup, Query query) throws SQLException {
+        var row = query.after(setup, watch.number).fetch(database);
+        watch.answered();
+        watch.begin(Phase.LIBRARY);
+        return row;
+    }
+
     /** Runs the work in a new transaction, and commits unless it throws. */
     void transact(Work work) throws Exception {
-        var watch = watchdog.begin();
-        try {
-            transactions.run(database -> runWatched(work, database, watch));
-        } catch (Throwable error) {
-            throw watch.expiry != null ? new Silence(watch.expiry) : Callbacks.asException(error);
-        } finally {
-            watchdog.end(watch);
-        }
+        transact(work, false);
     }
 
     /** After a failover, each idle connection would otherwise cost a try. */
@@ -89,22 +102,46 @@ final class Calls {
         }
     }
 
+    private String[] call(Query query, boolean isHeartbeat) throws Exception {
+        var row = new AtomicReference<String[]>();
+        // If the connection dies before the commit, the server must release the locks by itself.
+        transact((database, watch) -> row.set(start(database, watch, setup(true, 20_000), query)), isHeartbeat);
+        return row.get();
+    }
+
+    private void transact(Work work, boolean isHeartbeat) throws Exception {
+        var watch = watchdog.begin(isHeartbeat);
+        try {
+            transactions.run(database -> runWatched(work, database, watch));
+        } catch (Throwable thrown) {
+            var error = watch.isAborted() ? new Silence(watchdog.silence()) : Callbacks.asException(thrown);
+            boolean isCrowded =
+                    watch.phase() == Phase.STARTING && Query.isAboutTheConnection(error) && watchdog.isAnswered(watch);
+            throw isCrowded ? new Crowded(error) : error;
+        } finally {
+            watchdog.end(watch);
+        }
+    }
+
     private void runWatched(Work work, Connection database, Watch watch) throws Exception {
-        watch.connected = System.nanoTime();
-        watch.hasClaimed = false; // An implementation of Transactions may repeat the transaction by itself.
-        watch.connection = database;
+        watch.attach(database);
+        if (transactions instanceof SpringTransactions spring) {
+            spring.beforeCommitHooks(() -> watchdog.end(watch));
+        }
         // The library's own idle connections are closed after a failure, but those of another pool may be dead.
         boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
         if (!isOwn && watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
             watchdog.distrustConnections();
-            watch.abort();
+            Watch.closeSocket(database);
             throw new Silence("a connection from the pool does not answer");
         }
         try {
             work.run(database, watch);
+            watch.begin(Phase.COMMIT);
         } catch (SQLException error) {
-            if (!watch.hasClaimed && Query.sqlState(error).matches(STANDBY)) {
-                watch.abort();
+            boolean isFirst = watch.phase() == Phase.STARTING || watch.isHeartbeat;
+            if (isFirst && Query.sqlState(error).matches(STANDBY)) {
+                Watch.closeSocket(database);
                 discardIdleConnections();
             }
             throw error;

@@ -3,8 +3,10 @@ package postrider;
 import com.rabbitmq.client.ConnectionFactory;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
+import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CountDownLatch;
@@ -17,15 +19,15 @@ import java.util.function.BiConsumer;
  * The consumer loop. Messages that cannot be handled go to the queue {@code <queue>.parked}, or with
  * {@link Processor#retryFor} to the database.
  *
- * <p>A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the broker
- * connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage of the
- * database or the parking queue therefore costs at most one delivery, however long it lasts.
+ * <p>A message is acknowledged only after it was committed, stored or parked, and is never requeued. A loop that has
+ * been unable to use the database for its deadline gives up its subscription. Before it subscribes again, it finishes
+ * the messages that have met the outage, which therefore costs at most one delivery, however long it lasts.
  */
 public final class Consumer {
     /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
     private static final int DEFERRING_PREFETCH = 32;
-    private static final String STUCK =
-            "the data source does not answer, and the wait cannot be ended: set the driver's loginTimeout";
+    private static final long SUPERVISION_MILLIS = 250;
+    private static final String RESIGNED = "the database is unusable, so the queue is left to other consumers";
 
     private final Processor processor;
     private final Runner runner;
@@ -150,6 +152,7 @@ public final class Consumer {
             // An earlier run may have been interrupted.
             runner.reporter.databaseWorks();
             health.clear(this);
+            health.clear(runner.calls.watchdog);
             runner.calls.watchdog.listeners.add(listener);
             runner.reporter.reportTo(runner.reporter.metrics());
             var due = new Retries(runner);
@@ -181,8 +184,9 @@ public final class Consumer {
     private void beginStop() {
         health.set(this, "stopped", "");
         stopping.countDown();
-        if (subscription != null) {
-            subscription.jobs.stop();
+        var current = subscription;
+        if (current != null) {
+            current.jobs.stop();
         }
         if (retries != null) {
             retries.stop();
@@ -206,10 +210,11 @@ public final class Consumer {
         var queues = new Queues(queue, partitions);
         while (stopping.getCount() > 0) {
             try {
-                if (runner.calls.watchdog.isStuck()) {
-                    throw new SQLException(STUCK);
-                }
                 runner.check(partitions > 0);
+                var problem = runner.calls.watchdog.problem();
+                if (problem != null) {
+                    throw new SQLException(problem); // A retry is still waiting.
+                }
                 consume(queues, handler, outage);
             } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
                 health.set(broker, error instanceof SQLException ? "database" : "broker", Outage.describe(error));
@@ -238,6 +243,7 @@ public final class Consumer {
         try {
             health.clear(broker);
             from.onEnd(() -> health.set(broker, "broker", from.endReason()));
+            supervise(from, System.nanoTime());
             if (stopping.getCount() > 0) {
                 Workers.Work work = () -> work(from, handler, outage);
                 if (workers == 1) {
@@ -251,6 +257,7 @@ public final class Consumer {
             }
         } finally {
             from.onEnd(() -> {}); // A late event of this subscription must not change the status.
+            subscription = null;
             from.flush();
             runner.abandon(from.jobs.remaining());
         }
@@ -275,14 +282,26 @@ public final class Consumer {
         }
     }
 
-    private void onDatabaseProblem(String problem, boolean isStuck) {
+    /** Gives up the subscription when it is time, which the workers cannot do while they wait for the database. */
+    private void supervise(Subscription from, long subscribed) {
+        if (from.endReason() != null || subscription != from) {
+            return;
+        }
+        // The trial claim has succeeded, even if the status still shows an earlier outage.
+        var unable = Collections.min(List.of(health.unableFor(), Duration.ofNanos(System.nanoTime() - subscribed)));
+        if (Judge.mustResign(unable, processor.options.deadline(), !from.jobs.isEmpty())) {
+            System.getLogger("postrider").log(Level.WARNING, "no longer consuming from " + queue + ": " + RESIGNED);
+            from.giveUp(RESIGNED);
+        } else {
+            Background.after(SUPERVISION_MILLIS, () -> supervise(from, subscribed));
+        }
+    }
+
+    private void onDatabaseProblem(String problem) {
         if (problem == null) {
             health.clear(runner.calls.watchdog);
         } else {
-            health.set(runner.calls.watchdog, "database", isStuck ? STUCK : problem);
-        }
-        if (isStuck && subscription != null) {
-            subscription.giveUp(STUCK);
+            health.setBackdated(runner.calls.watchdog, problem, processor.options.deadline());
         }
     }
 }

@@ -42,7 +42,7 @@ final class Deferrals extends Store {
     @Override
     String[] start(Claim claim, boolean alone) throws Exception {
         return calls.call(new Query(START + " from postrider.inbox_start_in_order(?, ?, ?, ?, ?)",
-                inbox.consumer(), claim.id(), claim.aggregate(), alone, inbox.source()));
+                inbox.consumer(), claim.id(), claim.aggregate(), alone, inbox.source()).withLockTimeout());
     }
 
     @Override

@@ -19,7 +19,7 @@ final class Failures extends Store {
         var sql = COUNT + " from postrider.inbox_record_failure(?, ?, ?, source => ?)";
         try {
             var row = callWithError(job,
-                    text -> new Query(sql, inbox.consumer(), job.message.id(), text, inbox.source()));
+                    text -> new Query(sql, inbox.consumer(), job.message.id(), text, inbox.source()).withLockTimeout());
             job.noted = false;
             return row[0] == null ? new Result(Kind.HANDLED) : withCount(Kind.COUNTED, null, row);
         } catch (Exception error) {
@@ -34,6 +34,6 @@ final class Failures extends Store {
     String[] start(Claim claim, boolean alone) throws Exception {
         var query = new Query(START + " from postrider.inbox_start_attempt(?, ?, ?, ?, ?)",
                 inbox.consumer(), claim.id(), options.attempts, alone, inbox.source());
-        return calls.fallbacks.optional("inbox_start_attempt", () -> calls.call(query));
+        return calls.fallbacks.optional("inbox_start_attempt", () -> calls.call(query.withLockTimeout()));
     }
 }

@@ -1,5 +1,6 @@
 package postrider;
 
+import java.time.Duration;
 import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
@@ -20,6 +21,8 @@ final class Health {
     private final Map<Object, Status> problems = new HashMap<>();
     private volatile Status status = READY;
     private Metrics metrics = Metrics.NONE;
+    /** The {@link System#nanoTime} since which the reason has been {@code database} without a break, or null. */
+    private Long unableSince;
 
     Status status() {
         return status;
@@ -37,6 +40,19 @@ final class Health {
         update();
     }
 
+    /** Reports a problem with the database that was noticed only after it had lasted for this long. */
+    synchronized void setBackdated(Object owner, String detail, Duration lasted) {
+        set(owner, "database", detail);
+        if (unableFor().compareTo(lasted) < 0) {
+            unableSince = System.nanoTime() - lasted.toNanos();
+        }
+    }
+
+    /** For how long the database has been unusable. */
+    synchronized Duration unableFor() {
+        return unableSince == null ? Duration.ZERO : Duration.ofNanos(System.nanoTime() - unableSince);
+    }
+
     synchronized void clear(Object owner) {
         if (problems.remove(owner) != null) {
             update();
@@ -45,6 +61,11 @@ final class Health {
 
     private void update() {
         status = problems.values().stream().min(Comparator.comparing(it -> REASONS.indexOf(it.reason()))).orElse(READY);
+        if (!"database".equals(status.reason())) {
+            unableSince = null;
+        } else if (unableSince == null) {
+            unableSince = System.nanoTime();
+        }
         metrics.connected(status.ready());
     }
 }

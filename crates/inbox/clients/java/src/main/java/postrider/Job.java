@@ -52,6 +52,11 @@ final class Job {
         return history.alone && step.action() == Step.Action.WAIT;
     }
 
+    /** Whether a loop finishes it even after the subscription has ended, instead of leaving it to the next one. */
+    boolean mustFinish() {
+        return running || noted || step.problem() != null || step.action() != Step.Action.WAIT;
+    }
+
     /** What a processor returns or throws for a job that is done. */
     Verdict verdict() {
         return switch (result.kind()) {

@@ -19,9 +19,12 @@ import org.postgresql.PGStatement;
 final class Loan implements AutoCloseable {
     private final ReadWriteLock lock = new ReentrantReadWriteLock();
     private final Connection connection;
+    private final Runnable onAnswer;
     private boolean returned;
 
-    Loan(Connection database) {
+    /** Takes a function that is called after each statement that succeeds. */
+    Loan(Connection database, Runnable onAnswer) {
+        this.onAnswer = onAnswer;
         connection = (Connection) view(database, Connection.class);
     }
 
@@ -56,6 +59,9 @@ final class Loan implements AutoCloseable {
                 };
             }
             var result = method.invoke(target, arguments);
+            if (method.getName().startsWith("execute")) {
+                onAnswer.run();
+            }
             var type = method.getReturnType();
             if (type == Connection.class) {
                 return connection;

@@ -4,7 +4,9 @@ import java.time.Duration;
 
 /** What the setters of a {@link Processor} have configured. */
 final class Options {
-    static final int STATEMENT_TIMEOUT_MILLIS = 30_000;
+    private static final int STATEMENT_TIMEOUT_MILLIS = 30_000;
+    /** How much longer than the statement timeout an answer may take. */
+    private static final Duration MARGIN = Duration.ofSeconds(5);
 
     int attempts = 8;
     Duration earlyWait = Duration.ofSeconds(5);
@@ -15,5 +17,10 @@ final class Options {
 
     boolean defers() {
         return retryFor != null;
+    }
+
+    /** For how long a wait for the database may show no sign of life. */
+    Duration deadline() {
+        return MARGIN.plusMillis(statementTimeoutMillis > 0 ? statementTimeoutMillis : STATEMENT_TIMEOUT_MILLIS);
     }
 }

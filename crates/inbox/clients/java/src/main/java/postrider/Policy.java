@@ -68,7 +68,7 @@ abstract class Policy {
             }
             case FAILED -> Step.store(result, "failed");
             case POISON -> Step.store(result, "poison");
-            case LOCKED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
+            case LOCKED, CROWDED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
             case OUTAGE -> {
                 history.lost = false;
                 var step = outageExcuses(last) ? Step.waitFor(0) : last;
@@ -116,6 +116,7 @@ abstract class Policy {
                     var waited = Duration.ofNanos(nowNanos - history.earlySince);
                     yield waited.compareTo(options.earlyWait) < 0 ? Step.waitFor(100) : Step.park(result, "early");
                 }
+                case CONTENDED -> Step.waitFor(5000);
                 case MISMATCH -> Step.park(result, "mismatch");
                 case INVALID -> Step.park(result, "poison");
                 case CRASHED -> Step.park(result, "exhausted");
@@ -143,6 +144,7 @@ abstract class Policy {
             return switch (result.kind()) {
                 case BEHIND -> Step.store();
                 case EARLY, MISMATCH, CRASHED -> Step.store(result, result.kind().toString());
+                case CONTENDED -> Step.store(result, "early");
                 case INVALID -> Step.store(result, "poison");
                 case INTERRUPTED -> Step.store(last.cause(), last.reason());
                 case HOLD -> Step.waitFor(doublingMillis(++history.holds, 1000));

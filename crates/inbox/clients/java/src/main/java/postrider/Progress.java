@@ -6,6 +6,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
+import postrider.Judge.Phase;
 
 /** Runs the claims and handlers of one transaction, and records how far it has come. */
 final class Progress {
@@ -38,8 +39,8 @@ final class Progress {
      * <p>The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
      * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
      */
-    void handleAll(Connection database, Transactions transactions, Function<Job, Claim> claimOf, List<Job> jobs,
-            Handler handler, BooleanSupplier isStopping) throws Exception {
+    void handleAll(Connection database, Watch watch, Transactions transactions, Function<Job, Claim> claimOf,
+            List<Job> jobs, Handler handler, BooleanSupplier isStopping) throws Exception {
         boolean inHandler = false;
         try {
             for (var job : jobs.subList(0, 1 + declareClaims(database, claimOf, jobs.subList(1, jobs.size())))) {
@@ -48,7 +49,8 @@ final class Progress {
                 }
                 if (lastVerdict() == Verdict.PROCESS) {
                     inHandler = true;
-                    try (var loan = new Loan(database)) {
+                    watch.begin(Phase.HANDLER);
+                    try (var loan = new Loan(database, watch::answered)) {
                         handler.handle(job.message, loan.connection());
                     }
                     if (job != jobs.get(jobs.size() - 1)) {
@@ -56,10 +58,13 @@ final class Progress {
                     }
                     inHandler = false;
                 }
+                watch.begin(Phase.LIBRARY);
             }
+            watch.begin(Phase.COMMIT);
             // The driver sends nothing for the pool's own commit() if the transaction has already ended.
             execute(database, transactions instanceof Pool ? RELEASE_GUARD + "; commit" : RELEASE_GUARD);
         } catch (Throwable cause) {
+            watch.begin(Phase.LIBRARY);
             // The statement after a handler fails like this if the handler has broken or ended the transaction.
             boolean blamed = inHandler || Query.sqlState(cause).matches("|25P02|34000");
             if (!blamed || lastVerdict() != Verdict.PROCESS) {

@@ -17,6 +17,11 @@ record Query(String sql, Object... parameters) {
         return new Query(statements + sql, all);
     }
 
+    /** The same query, which waits only briefly for a lock, because a handler in another process may hold that. */
+    Query withLockTimeout() {
+        return new Query("set local lock_timeout = '3s'; " + sql, parameters);
+    }
+
     /** Returns the columns as text. */
     String[] fetch(Connection database) throws SQLException {
         try (var statement = database.prepareStatement(sql)) {
@@ -61,6 +66,16 @@ record Query(String sql, Object... parameters) {
     /** Whether the connection was lost or could not be opened. */
     static boolean isDisconnection(Throwable error) {
         return sqlState(error).matches("08...|57P..");
+    }
+
+    /** Like {@link #isDisconnection}, but includes a server or a pool that has no connection to spare. */
+    static boolean isAboutTheConnection(Throwable error) {
+        return isDisconnection(error) || sqlState(error).matches("|53300");
+    }
+
+    /** Whether a statement has passed its statement timeout or its lock timeout. */
+    static boolean isTimeout(Throwable error) {
+        return sqlState(error).matches("57014|55P03");
     }
 
     /** Whether the database refused a message's own id or sequence number, so that waiting does not help. */

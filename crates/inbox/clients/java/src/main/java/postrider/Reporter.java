@@ -88,6 +88,9 @@ final class Reporter {
     /** Any job can show that an outage has ended. The other problems last until their own job continues. */
     private void updateStatus(Job job) {
         var problem = job.step.problem();
+        if (job.result.kind() == Result.Kind.CROWDED) {
+            return;
+        }
         if ("database".equals(problem)) {
             health.set(this, problem, job.result.text());
             return;
@@ -129,6 +132,8 @@ final class Reporter {
             case LOST -> logFailure(Level.WARNING, job + ": lost the database connection", result);
             case OUTAGE -> LOG.log(Level.WARNING, job + ": cannot use the database, retrying: " + result.text());
             case LOCKED -> LOG.log(Level.WARNING, job + ": waiting for a lock: " + result.text());
+            case CROWDED -> LOG.log(Level.WARNING, job + ": waiting for a database connection: " + result.text());
+            case CONTENDED -> LOG.log(Level.WARNING, job + ": " + result.text());
             case UNPARKABLE -> LOG.log(Level.WARNING, "cannot park " + job + ", retrying: " + result.text());
             case COUNTED -> logFailure(Level.WARNING, job + ": failure " + result.attempts(), cause);
             case RETRYING, BLOCKED -> {

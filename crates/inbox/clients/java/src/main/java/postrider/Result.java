@@ -26,6 +26,7 @@ record Result(Kind kind, String text, Throwable error, int attempts, Instant fir
         BEHIND, // The aggregate has deferred messages.
         SUSPECT, // A process died while this handler and others were running.
         CRASHED, // Crashes have used up the attempts.
+        CONTENDED, // Another transaction holds the message or its aggregate, and the inbox works otherwise.
 
         // An attempt was rolled back.
         FAILED,
@@ -50,6 +51,7 @@ record Result(Kind kind, String text, Throwable error, int attempts, Instant fir
         UNPARKABLE,
 
         // An attempt or a step could not use the database.
+        CROWDED, // No connection was free, while the database was answering other transactions.
         OUTAGE;
 
         static Kind parse(String name) {

@@ -45,7 +45,7 @@ final class Retries {
             if (verdict.equals("retry")) {
                 count++;
             } else if (verdict.equals("slow")) {
-                runner.calls.watchdog.heartbeats.endFrozenSessions();
+                runner.calls.watchdog.heartbeats.terminate();
             }
         }
         return count;
@@ -82,8 +82,10 @@ final class Retries {
             }
         } catch (Exception error) {
             Workers.throwIfInterrupted(error);
-            runner.reporter.health.set(runner.deferrals, "database", Outage.describe(error));
-            pollAfter(Math.max(POLL_MILLIS, outage.delayAfter(error)));
+            if (!(error instanceof Calls.Crowded)) {
+                runner.reporter.health.set(runner.deferrals, "database", Outage.describe(error));
+                pollAfter(Math.max(POLL_MILLIS, outage.delayAfter(error)));
+            }
         }
         return new Deferrals.Take("idle", null);
     }

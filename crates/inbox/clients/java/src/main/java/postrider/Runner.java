@@ -166,6 +166,9 @@ final class Runner {
             return step.call();
         } catch (Exception error) {
             Workers.throwIfInterrupted(error);
+            if (error instanceof Calls.Crowded) {
+                return new Result(Kind.CROWDED, error.getMessage(), error);
+            }
             boolean isLocked = Query.sqlState(error).equals("55P03") || Query.isConflict(error);
             return new Result(isLocked ? Kind.LOCKED : Kind.OUTAGE, Outage.describe(error), error);
         }

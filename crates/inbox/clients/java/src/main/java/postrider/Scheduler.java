@@ -43,8 +43,8 @@ final class Scheduler {
     }
 
     /**
-     * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have begun keeps
-     * an outage from using up their deliveries.
+     * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have met an
+     * outage keeps it from using up their deliveries.
      */
     synchronized void end() {
         ended = true;
@@ -55,6 +55,10 @@ final class Scheduler {
     synchronized void stop() {
         stopped = true;
         notifyAll();
+    }
+
+    synchronized boolean isEmpty() {
+        return jobs.isEmpty();
     }
 
     synchronized List<Job> remaining() {
@@ -127,11 +131,11 @@ final class Scheduler {
         return batch;
     }
 
-    /** Leaves the jobs that have not begun or are held to the next subscription, with the rest of their aggregates. */
+    /** Leaves the jobs that need not be finished to the next subscription, with the rest of their aggregates. */
     private void dropWaiting() {
         var dropped = new HashSet<>();
         jobs.removeIf(job -> {
-            if (!job.running && (!job.tried || job.result.kind() == Result.Kind.HOLD)) {
+            if (!job.mustFinish()) {
                 dropped.add(job.key);
             }
             return !job.running && dropped.contains(job.key);

@@ -76,6 +76,23 @@ public final class SpringTransactions implements Transactions {
         }
     }
 
+    /** Has the current transaction call the listener after its commit, before the application's hooks. */
+    void beforeCommitHooks(Runnable listener) {
+        if (TransactionSynchronizationManager.isSynchronizationActive()) {
+            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                @Override
+                public int getOrder() {
+                    return HIGHEST_PRECEDENCE;
+                }
+
+                @Override
+                public void afterCommit() {
+                    listener.run();
+                }
+            });
+        }
+    }
+
     /** Keeps an exception in one {@code afterCommit} from skipping the others, which may be for other messages. */
     private static void isolateHooks(AtomicBoolean committed) {
         if (!TransactionSynchronizationManager.isSynchronizationActive()) {

@@ -65,7 +65,7 @@ abstract class Store {
         var query = new Query("select postrider.inbox_set_baseline(?, ?, ?, ?, ?)", inbox.consumer(),
                 job.message.hasValidId() ? job.message.id() : null, job.message.aggregate(), seq, inbox.source());
         try {
-            calls.fallbacks.optional("inbox_set_baseline", () -> calls.call(query));
+            calls.fallbacks.optional("inbox_set_baseline", () -> calls.call(query.withLockTimeout()));
         } catch (Exception error) {
             if (!Query.isUnrepresentable(error)) {
                 throw error;

@@ -38,7 +38,7 @@ final class Subscription {
             var job = new Job(message, delivery);
             job.queue = queue;
             jobs.add(job);
-        }, tag -> end("RabbitMQ cancelled the consumer of " + queue));
+        }, tag -> giveUp("RabbitMQ cancelled the consumer of " + queue)); // The channel may hold other partitions.
     }
 
     /** Acknowledges the jobs now or soon. Returns false if RabbitMQ is going to deliver them again. */

@@ -3,61 +3,203 @@ package postrider;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.util.concurrent.Executor;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import org.postgresql.PGConnection;
 import org.postgresql.core.BaseConnection;
+import postrider.Judge.Decision;
+import postrider.Judge.Phase;
+import postrider.Judge.Seen;
+import postrider.Judge.Waiting;
 
-/** What the {@link Watchdog} knows about one transaction. Times are those of {@link System#nanoTime}. */
+/**
+ * What the {@link Watchdog} knows about one transaction. It is thread-safe. Points in time are those of
+ * {@link System#nanoTime}.
+ */
 final class Watch {
+    private static final Duration HEARTBEAT_LIMIT = Duration.ofSeconds(10);
+    private static final Duration ABORTED_LIMIT = Duration.ofSeconds(5);
+    /** A probe that has taken this long was waiting for a statement. */
+    private static final long BLOCKED_NANOS = TimeUnit.MILLISECONDS.toNanos(1);
+
     /** Identifies the transaction's session, which holds an advisory lock with this number. */
     final int number = ThreadLocalRandom.current().nextInt(1, Integer.MAX_VALUE);
     final long started = System.nanoTime();
+    final boolean isHeartbeat;
 
     /** Null while the transaction waits for a connection. */
     volatile Connection connection;
     volatile long connected;
-    /** From the claim on, the application's code runs in the transaction, and may take any time. */
-    volatile boolean hasClaimed;
-    /** When a heartbeat last found that the server was working for the transaction. */
-    volatile long seenBusy = started;
-    /** When a heartbeat last found that it was not. */
-    volatile long seenIdle = started;
-    /** Why the watchdog has ended the transaction, or null. */
-    volatile String expiry;
 
-    private volatile boolean isProbing;
-    private long probeStarted;
+    private final Runnable onAnswer;
+    private Phase phase;
+    private boolean isAborted;
+    /** The time since the last sign of life. It is a sum of ticks, so it does not grow while the process is stalled. */
+    private Duration waited = Duration.ZERO;
+    private long signsOfLife;
+    private final List<Seen> seen = new ArrayList<>();
+    private volatile Waiting waiting = Waiting.NO;
+
+    /** Takes a function that hears whenever the database answers, unless this is a heartbeat. */
+    Watch(boolean isHeartbeat, Runnable onAnswer) {
+        this.isHeartbeat = isHeartbeat;
+        this.onAnswer = onAnswer;
+        this.phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
+    }
+
+    synchronized Phase phase() {
+        return phase;
+    }
+
+    synchronized boolean isAborted() {
+        return isAborted;
+    }
+
+    /** Names the connection. An implementation of {@link Transactions} that repeats the work can name another. */
+    synchronized void attach(Connection database) {
+        connected = System.nanoTime();
+        connection = database;
+        isAborted = false;
+        phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
+        showLife();
+    }
+
+    synchronized void begin(Phase next) {
+        if (!isHeartbeat && !isAborted) {
+            phase = next;
+            showLife();
+        }
+    }
+
+    /** Records that the database has answered a statement, or is working on one. */
+    synchronized void answered() {
+        if (!isHeartbeat && !isAborted) {
+            showLife();
+            onAnswer.run();
+        }
+    }
+
+    /** A heartbeat reads this before it asks the server, and passes it to {@link #observed}. */
+    synchronized long signsOfLife() {
+        return signsOfLife;
+    }
+
+    synchronized void observed(Seen state, long signsBefore) {
+        if (state == Seen.WORKING) {
+            answered();
+        } else if (signsBefore == signsOfLife) {
+            seen.add(state);
+            if (seen.size() > 2) {
+                seen.remove(0);
+            }
+        }
+    }
+
+    synchronized boolean awaitsStandby() {
+        return !seen.isEmpty() && seen.get(seen.size() - 1) == Seen.COMMITTING;
+    }
+
+    /** Adds a tick to the wait, and judges it. */
+    synchronized Decision tick(Duration tick, Options options, boolean answered) {
+        waited = waited.plus(tick);
+        boolean late = waited.compareTo(limit(options.deadline())) > 0;
+        // Without a statement timeout, the library's statements may take any time too.
+        var judged = phase == Phase.LIBRARY && options.statementTimeoutMillis == 0 ? Phase.COMMIT : phase;
+        // The driver does not show the bytes that move during a statement.
+        var decision = Judge.judge(judged, late, seen, waiting, false, answered);
+        boolean isQuiet = connection != null && !isHeartbeat && !isAborted && waited.compareTo(tick) > 0;
+        if (isQuiet && waiting != Waiting.YES) {
+            if (waiting == Waiting.NO) {
+                waiting = Waiting.YES; // This holds until the probe returns.
+            }
+            Background.THREADS.execute(this::probe);
+        }
+        return decision;
+    }
 
     /**
-     * Returns for how long the connection is known to have been waiting for one answer. Only the watchdog calls this.
+     * Closes the socket in the background. This ends any wait, and a pool then discards the connection. Returns false
+     * if that was done before, or if there is no connection yet: only the data source can end that wait.
+     */
+    synchronized boolean abort() {
+        if (connection == null || isAborted) {
+            return false;
+        }
+        if (phase != Phase.STARTING && !isHeartbeat) {
+            begin(Phase.ABORTED);
+        }
+        isAborted = true;
+        var database = connection;
+        Background.THREADS.execute(() -> closeSocket(database));
+        return true;
+    }
+
+    /** Null if the driver is hidden. A pooler invents the number. */
+    Integer backendPid() {
+        try {
+            return connection.unwrap(PGConnection.class).getBackendPID();
+        } catch (SQLException | RuntimeException hidden) {
+            return null;
+        }
+    }
+
+    static void closeSocket(Connection database) {
+        try {
+            database.abort(Runnable::run);
+        } catch (SQLException | RuntimeException error) {
+            System.getLogger("postrider").log(Level.DEBUG, "cannot abort the connection", error);
+        }
+    }
+
+    private Duration limit(Duration deadline) {
+        if (phase == Phase.HEARTBEAT && HEARTBEAT_LIMIT.compareTo(deadline) < 0) {
+            return HEARTBEAT_LIMIT;
+        }
+        return phase == Phase.ABORTED ? ABORTED_LIMIT : deadline;
+    }
+
+    private synchronized void showLife() {
+        if (!isAborted) {
+            waited = Duration.ZERO;
+            signsOfLife++;
+            seen.clear();
+        }
+    }
+
+    /**
+     * Returns when the connection is not waiting for an answer.
      *
      * <p>An ORM's statements do not pass through the library. However, the driver holds a lock during each request,
      * so a thread that asks for the session's warnings is blocked for just that long. It sends nothing.
      * {@link Connection#getWarnings} would take a second lock, and keep the handler from cancelling its statement.
      */
-    long waitingNanos(long now, Executor threads) {
-        if (!isProbing) {
-            isProbing = true;
-            probeStarted = now;
-            threads.execute(() -> {
-                try {
-                    connection.unwrap(BaseConnection.class).getQueryExecutor().getWarnings();
-                } catch (SQLException | RuntimeException closed) {
-                    // A connection that has gone back to its pool is not waiting.
-                } finally {
-                    isProbing = false;
-                }
-            });
+    private void probe() {
+        try {
+            var driver = connection.unwrap(BaseConnection.class).getQueryExecutor();
+            long asked = System.nanoTime();
+            driver.getWarnings();
+            if (System.nanoTime() - asked > BLOCKED_NANOS && !driver.isClosed()) {
+                answered();
+            }
+        } catch (SQLException | RuntimeException error) {
+            if (!isClosed()) {
+                waiting = Waiting.UNKNOWN; // A wrapper hides the driver.
+                return;
+            }
         }
-        return now - probeStarted;
+        showLife();
+        waiting = Waiting.NO;
     }
 
-    /** Closes the socket. This ends any wait, and a pool then discards the connection. */
-    void abort() {
+    /** A connection that has gone back to its pool is closed. */
+    private boolean isClosed() {
         try {
-            connection.abort(Runnable::run);
+            return connection.isClosed();
         } catch (SQLException | RuntimeException error) {
-            System.getLogger("postrider").log(Level.DEBUG, "cannot abort the connection", error);
+            return true;
         }
     }
 }

@@ -1,9 +1,12 @@
 package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.zaxxer.hikari.HikariDataSource;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -16,6 +19,8 @@ import org.junit.jupiter.api.parallel.Execution;
 import org.junit.jupiter.api.parallel.ExecutionMode;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** Needs DATABASE_URL: a database with the inbox. The tests mostly wait, so they run side by side. */
 @Timeout(value = 120, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
@@ -101,17 +106,48 @@ class DeadlinesTest {
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
+    void aLongStatementSurvivesHeartbeatsThatCannotSeeIt() throws Exception {
+        var caller = Thread.currentThread();
+        Transactions withoutHeartbeats = work -> {
+            if (Thread.currentThread() != caller) {
+                throw new SQLException("permission denied for view pg_stat_activity", "42501");
+            }
+            spring.run(work);
+        };
+        var processor = processor(withoutHeartbeats);
+        var reported = new CompletableFuture<String>();
+        processor.runner.calls.watchdog.listeners.add(reported::complete);
+        expectCalls(1, processor, (message, database) -> jdbc.execute(LONG_STATEMENT));
+        assertTrue(reported.isDone());
+        assertNull(processor.runner.calls.watchdog.problem());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aCommitHookIsNotJudged() throws Exception {
+        pool.setMaximumPoolSize(1);
+        var processor = processor(spring);
+        var reported = new CompletableFuture<String>();
+        processor.runner.calls.watchdog.listeners.add(reported::complete);
+        expectCalls(1, processor, (message, database) ->
+                TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                    @Override
+                    public void afterCommit() {
+                        jdbc.execute("select pg_sleep(10)");
+                    }
+                }));
+        assertFalse(reported.isDone());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
     void aWaitThatCannotBeEndedIsReported() throws Exception {
         var reported = new CompletableFuture<String>();
         var processor = processor(work -> {
             reported.join();
             spring.run(work);
         });
-        processor.runner.calls.watchdog.listeners.add((problem, isStuck) -> {
-            if (isStuck) {
-                reported.complete(problem);
-            }
-        });
+        processor.runner.calls.watchdog.listeners.add(reported::complete);
         expectCalls(1, processor, (message, database) -> { });
         assertTrue(reported.get().contains("has not answered for 6 s"));
     }

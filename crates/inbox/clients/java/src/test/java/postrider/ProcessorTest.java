@@ -202,6 +202,25 @@ class ProcessorTest {
     }
 
     @Test
+    void aTimeoutOfAClaimIsAnOutageOnlyIfOtherClaimsFailToo() throws Exception {
+        processor.statementTimeout(Duration.ofSeconds(1));
+        db.setAutoCommit(false);
+        processor.inbox().claim(db, message("1", null));
+        var held = job("1", null);
+        processor.runner.advance(List.of(held), succeed);
+        assertEquals(Result.Kind.CONTENDED, held.result.kind());
+        assertFalse(held.mustFinish());
+
+        try (var failing = new Processor(processor.inbox(), work -> {
+            throw new SQLException("canceling statement due to statement timeout", "57014");
+        })) {
+            failing.runner.advance(List.of(held), succeed);
+        }
+        assertEquals(Result.Kind.OUTAGE, held.result.kind());
+        assertTrue(held.mustFinish());
+    }
+
+    @Test
     void aResentMessageHasItsOriginalRoute() throws Exception {
         Map<String, Object> headers = Map.of("postrider_exchange", "shop", "postrider_routing_key", "order.placed");
         processor.process(new Message("1", "", headers, new byte[0]), (message, database) ->
