@@ -8,13 +8,13 @@ from uuid import uuid4
 from . import _sql
 from ._calls import LOCK_WAIT, Calls
 from ._job import Job
-from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe, describe_failure
+from ._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe
 from ._reporter import Reporter
 from ._result import Result
 from ._retry import explain, log
 from ._runtime import Runtime
 from ._store import Store
-from ._transaction import AnyHandler, Progress, RollbackError, State, handle_all
+from ._transaction import AnyHandler, Record, RollbackError, handle_all
 from ._watch import CrowdedError, DeadlineError, Watch
 
 #: For how many seconds batches take turns after one of them had a conflict.
@@ -24,7 +24,6 @@ _INTERFERENCE = ("55P03", "57014", "42P07")
 
 _READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
 
-_ENDED = "the handler committed or rolled back, and may have written outside the transaction"
 _CONTENDED = "another transaction holds this message or its aggregate"
 
 
@@ -53,8 +52,8 @@ class Attempt:
         async def roll_back(_: Watch) -> None:
             raise RollbackError
 
-        claim = self._claim_of(Job(Message(str(uuid4()), b"")))
-        await self._transact(claim, Progress(), roll_back, limits=limits)
+        job = Job(Message(str(uuid4()), b""))
+        await self._transact(job, self._claim_of(job), Record(), roll_back, limits=limits)
 
     async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
         """Returns the results of the jobs that were committed, or that of the one that has failed.
@@ -92,7 +91,7 @@ class Attempt:
 
     async def _handle(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
         """Claims, handles and commits. Raises if it has not reached a handler."""
-        first, progress, is_stopping = jobs[0], Progress(), self._runtime.is_stopping
+        first, record, is_stopping = jobs[0], Record(), self._runtime.is_stopping
         claim = self._claim_of(first)
         if first.message.redelivered and not (first.noted or first.taken):
             alone = first.alone or not self.concurrent
@@ -103,33 +102,32 @@ class Attempt:
             if self.concurrent and is_stopping():
                 raise RollbackError  # This worker has been waiting for a connection or a lock.
             await handle_all(
-                watch, self._inbox, jobs, handler, progress, is_stopping, self._reporter, claim.in_order
+                watch, self._inbox, jobs, handler, record, is_stopping, self._reporter, claim.in_order
             )
 
         take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
         try:
-            if await self._transact(claim, progress, work, take_turn):
-                return list(zip(jobs, map(Result, progress.verdicts), strict=False))
+            if await self._transact(first, claim, record, work, take_turn):
+                return record.claimed
         except Exception as error:
-            if isinstance(error, DeadlineError) and progress.state != "ended":
+            if isinstance(error, DeadlineError) and not record.was_ended:
                 raise
-            if progress.failure is None:
-                if progress.verdicts and len(jobs) > 1 and jobs[1].tried:
-                    self._split(describe(error), _sql.is_conflict(error))
-                    return []
-                if progress.verdicts != ["process"]:
-                    raise
-                # The commit failed.
-                progress.failure = error
-                progress.state = "lost" if _sql.is_connection_error(error) else "open"
+            if record.failure is None:
+                match record.suspect:
+                    case "database":
+                        raise
+                    case "batch":
+                        self._split(describe(error), _sql.is_conflict(error))
+                    case "handler":
+                        record.fail(first, error, "lost" if _sql.is_connection_error(error) else "open")
         # A handler can give up because the loop is stopping.
-        if progress.failure is None or (is_stopping() and progress.state != "ended"):
+        if record.failure is None or (is_stopping() and not record.was_ended):
             return []
-        job, result = jobs[len(progress.verdicts) - 1], _after_handler(progress.failure, progress.state)
+        job, result = record.failure
         if job is not first and result.kind == "failed" and _sql.sqlstate(result.error) in _INTERFERENCE:
             self._split(result.text, is_conflict=False)
             return []
-        return [(job, result)]
+        return [record.failure]
 
     def _claim_of(self, job: Job) -> _sql.Claim:
         claim = _sql.claim_arguments(self._inbox, job.message, self._store.in_order)
@@ -146,8 +144,9 @@ class Attempt:
 
     async def _transact(
         self,
+        job: Job,
         arguments: _sql.Claim,
-        progress: Progress,
+        record: Record,
         work: Callable[[Watch], Awaitable[None]],
         take_turn: bool = False,
         limits: Limits | None = None,
@@ -158,10 +157,10 @@ class Attempt:
         try:
             async with calls.watchdog.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
-                progress.one_call = getattr(watch.transaction, "_single_statements", False) and not (
+                record.one_call = getattr(watch.transaction, "_single_statements", False) and not (
                     fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
                 )
-                if progress.one_call:
+                if record.one_call:
                     source, setup = _sql.guard_call(limits, watch.number), []
                 else:
                     turn = [_sql.take_turn(self._inbox)] if take_turn else []
@@ -172,22 +171,22 @@ class Attempt:
                 if verdict == "defer":
                     raise _BehindDeferredError
                 _sql.should_process(verdict)
-                progress.verdicts.append(verdict)
+                record.claimed.append((job, Result(verdict)))
                 await work(watch)
             return True
         except RollbackError:
             return False
         except Exception as error:
-            if progress.verdicts:
+            if record.claimed:
                 raise
-            if progress.one_call and _sql.sqlstate(error) == "25006":
+            if record.one_call and _sql.sqlstate(error) == "25006":
                 # A standby causes the same error, and must not switch the fallback on.
                 fallbacks.read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
                 if not fallbacks.read_only_role:
                     raise
-            elif not fallbacks.adapt(error, progress.one_call, read_committed):
+            elif not fallbacks.adapt(error, record.one_call, read_committed):
                 raise
-        return await self._transact(arguments, progress, work, take_turn, limits)
+        return await self._transact(job, arguments, record, work, take_turn, limits)
 
     def _split(self, text: str, is_conflict: bool) -> None:
         """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
@@ -215,16 +214,3 @@ def _before_handler(error: Exception) -> Result:
 
 def _unavailable(error: Exception) -> Result:
     return Result("crowded" if isinstance(error, CrowdedError) else "outage", explain(error), error)
-
-
-def _after_handler(error: BaseException, state: State) -> Result:
-    """Classifies an error of the handler or the commit."""
-    text = describe_failure(error)
-    if state == "ended":
-        # Another attempt could repeat what the handler wrote outside the transaction.
-        return Result("poison", f"{_ENDED}: {text}", error)
-    if state == "lost":
-        return Result("lost", text, error)
-    if isinstance(error, PoisonError):
-        return Result("poison", text, error)
-    return Result("conflict" if _sql.is_conflict(error) else "failed", text, error)

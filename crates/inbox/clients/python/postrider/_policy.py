@@ -45,8 +45,8 @@ class History:
     is_retry: bool = False
     #: No other handler may run beside it.
     alone: bool = False
-    #: An attempt has lost its connection, and no outage has explained that.
-    lost: bool = False
+    #: How many outages the loop had seen when an attempt last lost its connection.
+    lost_after: int | None = None
     conflicts: int = 0
     outages: int = 0
     holds: int = 0
@@ -54,7 +54,11 @@ class History:
 
 
 class Policy(ABC):
-    """The rules that apply with and without `retry_for`."""
+    """The rules that apply with and without `retry_for`. The messages of a loop share one policy."""
+
+    def __init__(self) -> None:
+        #: The number of results `outage` of all messages.
+        self._outages = 0
 
     def next(self, last: Step, history: History, result: Result, now: float) -> Step:
         """Returns the step that follows the result of `last`, and updates the history."""
@@ -71,9 +75,9 @@ class Policy(ABC):
                 history.conflicts += 1
                 history.alone |= history.conflicts >= _CONFLICTS_BEFORE_ALONE
                 return Step("wait", pause=doubling(history.conflicts, 5) / 10)
-            case "lost" if not history.lost:
+            case "lost" if history.lost_after != self._outages:
                 # This is probably an outage. The handler is blamed if it recurs while the database works.
-                history.lost = True
+                history.lost_after = self._outages
                 return Step("wait", pause=0.1)
             case "failed" | "conflict" | "lost":
                 return Step("store", result, "failed")
@@ -82,7 +86,7 @@ class Policy(ABC):
             case "locked" | "crowded":
                 return last.repeat(1, "full" if last.problem == "full" else None)
             case "outage":
-                history.lost = False
+                self._outages += 1
                 history.outages += 1
                 step = Step("wait") if self._outage_excuses(last) else last
                 return step.repeat(doubling(history.outages, 5), "database")
@@ -101,6 +105,7 @@ class Parking(Policy):
     """Without `retry_for`, a message is retried in memory, and then moved to the parking queue."""
 
     def __init__(self, limits: Limits) -> None:
+        super().__init__()
         self._limits = limits
 
     def _outage_excuses(self, step: Step) -> bool:

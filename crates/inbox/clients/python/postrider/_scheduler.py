@@ -91,9 +91,6 @@ class Scheduler:
         if jobs[0].step.problem == "database":
             if not self._outages:
                 self._pause()
-            for job in self.jobs:
-                if not job.running:
-                    job.history.lost = False  # The outage explains the lost connections.
         elif jobs[0].result.kind not in ("parked", "unparkable"):  # These say nothing about the database.
             self._outages = 0
         self._full = [job for job in dict.fromkeys([*self._full, jobs[0]]) if job.step.problem == "full"]

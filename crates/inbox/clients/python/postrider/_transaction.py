@@ -10,9 +10,9 @@ from psycopg import AsyncConnection, Connection
 
 from . import _sql
 from ._job import Job
-from ._model import Inbox, Message, PoisonError, asks_to_exit, detached
+from ._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached
 from ._reporter import Reporter
-from ._result import Kind
+from ._result import Result
 from ._watch import Watch
 
 AnyHandler = Callable[[Message, Any], Awaitable[object]]
@@ -23,22 +23,41 @@ State = Literal["open", "ended", "lost"]
 #: The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
 _GONE = ("34000", "3B001", "25P01")
 
+_ENDED = "the handler committed or rolled back, and may have written outside the transaction"
+
 
 class RollbackError(Exception):
     """Leaves a transaction without a commit."""
 
 
 @dataclass
-class Progress:
-    """How far one transaction has come."""
+class Record:
+    """What has happened in one transaction. Each field is set at the moment that it describes."""
 
     #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
     one_call: bool = False
-    #: The verdicts of the jobs that it has claimed, which are the first of the batch.
-    verdicts: list[Kind] = field(default_factory=list)
-    #: The error of the last claimed job's handler.
-    failure: BaseException | None = None
-    state: State = "open"
+    #: The jobs that it has claimed, with their results if it commits.
+    claimed: list[tuple[Job, Result]] = field(default_factory=list)
+    #: Whom an error of the library's next statement or of the commit concerns.
+    suspect: Literal["database", "handler", "batch"] = "database"
+    #: The job whose handler has failed, with its result.
+    failure: tuple[Job, Result] | None = None
+    #: The handler has committed or rolled back. No outage or shutdown excuses that.
+    was_ended: bool = False
+
+    def fail(self, job: Job, error: BaseException, state: State) -> None:
+        """Classifies an error of the handler or the commit."""
+        text, self.was_ended = describe_failure(error), state == "ended"
+        if state == "ended":
+            # Another attempt could repeat what the handler wrote outside the transaction.
+            result = Result("poison", f"{_ENDED}: {text}", error)
+        elif state == "lost":
+            result = Result("lost", text, error)
+        elif isinstance(error, PoisonError):
+            result = Result("poison", text, error)
+        else:
+            result = Result("conflict" if _sql.is_conflict(error) else "failed", text, error)
+        self.failure = job, result
 
 
 async def handle_all(
@@ -46,7 +65,7 @@ async def handle_all(
     inbox: Inbox,
     jobs: Sequence[Job],
     handler: AnyHandler,
-    progress: Progress,
+    record: Record,
     is_stopping: Callable[[], bool],
     reporter: Reporter,
     in_order: bool,
@@ -54,12 +73,12 @@ async def handle_all(
     """Handles the first job, which has been claimed, and then claims and handles one job after another.
 
     The batch ends early at a shutdown, or before a message that cannot be handled now. The work
-    done until then is committed. After a handler's failure, this sets `progress.failure` and raises
+    done until then is committed. After a handler's failure, this sets `record.failure` and raises
     `RollbackError`.
     """
     in_handler = False
     try:
-        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], in_order)]:
+        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, in_order)]:
             if job is not jobs[0]:
                 if is_stopping():
                     break
@@ -67,8 +86,8 @@ async def handle_all(
                 verdict = await watch.fetch(_sql.CLAIM_NEXT, ())
                 if verdict in ("early", "mismatch", "defer"):
                     break
-                progress.verdicts.append(verdict)
-            if progress.verdicts[-1] == "process":
+                record.claimed.append((job, Result(verdict)))
+            if record.claimed[-1][1].kind == "process":
                 in_handler = True
                 watch.begin("handler")
                 # A message that fails is stored as it was delivered.
@@ -80,6 +99,8 @@ async def handle_all(
                             watch.driver = argument
                         await handler(message, argument)
                 in_handler = False
+                if record.suspect == "database":
+                    record.suspect = "handler"
         watch.begin("commit")
         commits = getattr(watch.transaction, "_accepts_commit", False)
         await watch.fetch(_sql.RELEASE_GUARD_AND_COMMIT if commits else _sql.RELEASE_GUARD, ())
@@ -92,20 +113,24 @@ async def handle_all(
             raise
         # The statement after a handler fails like this if the handler has broken or ended the transaction.
         blamed = in_handler or _sql.sqlstate(error) in ("", "25P02", "34000")
-        if not blamed or progress.verdicts[-1] != "process":
+        job, claim = record.claimed[-1]
+        if not blamed or claim.kind != "process":
             raise
-        progress.failure, progress.state = error, await _examine(watch, progress.one_call, error)
+        record.fail(job, error, await _examine(watch, record.one_call, error))
         raise RollbackError from None
 
 
-async def _declare_claims(watch: Watch, inbox: Inbox, jobs: Sequence[Job], in_order: bool) -> int:
+async def _declare_claims(
+    watch: Watch, inbox: Inbox, jobs: Sequence[Job], record: Record, in_order: bool
+) -> int:
     """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
     claims = []
     with suppress(PoisonError):
         for job in jobs:
             claims.append(_sql.claim_arguments(inbox, job.message, in_order))
     if claims:
-        jobs[0].tried = True  # From here on, an error may concern any message of the batch.
+        # If the batch fails from here on, the scheduler does not form the same one again.
+        record.suspect, jobs[0].tried = "batch", True
         await watch.fetch(*_sql.declare_claims(inbox, claims))
     return len(claims)
 
