@@ -6,4 +6,5 @@ mod connection;
 pub(crate) mod inspect;
 mod lapin_error;
 pub(crate) mod parking;
+mod queue_status;
 pub(crate) mod topology;

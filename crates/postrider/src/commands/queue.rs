@@ -47,8 +47,14 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
              move to another partition; `postrider doctor` checks for Khepri if rabbitmq.management_url is set",
         );
     }
+    if declarations.iter().any(is_untouched_binding) {
+        notice(
+            "the partitions have messages or consumers, so their own bindings were left unchanged; to restore one, \
+             repeat this command while they have neither",
+        );
+    }
     let results =
-        declarations.iter().map(|Declaration { object, existed }| (object, state(*existed, args.dry_run)));
+        declarations.iter().map(|declaration| (&declaration.object, state(declaration, args.dry_run)));
     if args.output.json {
         return print_json(&results.map(|(object, state)| to_json(object, state)).collect::<Vec<_>>());
     }
@@ -75,8 +81,13 @@ fn partitions(config: &Config, args: &DeclareArgs) -> Result<Option<Partitions>,
     Ok(Some(Partitions { count, hash_header }))
 }
 
-fn state(existed: Option<bool>, dry_run: bool) -> &'static str {
-    match (existed, dry_run) {
+fn is_untouched_binding(declaration: &Declaration) -> bool {
+    matches!(declaration, Declaration { object: TopologyObject::Binding { .. }, existed: Some(true) })
+}
+
+fn state(declaration: &Declaration, dry_run: bool) -> &'static str {
+    match (declaration.existed, dry_run) {
+        _ if is_untouched_binding(declaration) => "unchanged",
         (Some(true), _) => "present",
         (Some(false), false) => "created",
         (Some(false), true) => "would create",

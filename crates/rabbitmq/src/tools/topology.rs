@@ -6,16 +6,17 @@ mod plan;
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
-use lapin::types::ShortString;
+use lapin::types::{FieldTable, ShortString};
 use tokio::time::timeout;
 
 use super::connection::LapinConnection;
 use super::lapin_error::{describe, reply_code};
+use super::queue_status::queue_status;
 use crate::outage::Outage;
 use crate::protocol::handshake::major_version;
 use crate::settings::Settings;
 
-use plan::CONSISTENT_HASH;
+use plan::{CONSISTENT_HASH, parking_queue};
 pub use plan::{Partitions, Topology, TopologyObject};
 
 /// Disables the delivery limit on RabbitMQ 4.
@@ -29,7 +30,8 @@ const NO_LIMIT_BEFORE_4: i32 = i32::MAX;
 pub struct Declaration {
     /// The object.
     pub object: TopologyObject,
-    /// `None` for a binding, because AMQP cannot query bindings.
+    /// `None` for a binding, because AMQP cannot query bindings. The binding of a partition has `Some(true)` if it
+    /// was left as it is, because the partitions are in use.
     pub existed: Option<bool>,
 }
 
@@ -90,6 +92,7 @@ impl Client<'_> {
         for object in objects {
             declarations.push(Declaration { existed: self.check(&object).await?, object });
         }
+        self.protect_partitions(topology, &mut declarations).await?;
         for Declaration { object, existed } in &declarations {
             if !dry_run
                 && *existed != Some(true)
@@ -109,7 +112,12 @@ impl Client<'_> {
             None if partitioned && !has_queue(topology.queue.clone()).await? => "partitions",
             Some(_) if !partitioned && has_queue(topology.queue.clone()).await? => "no partitions",
             Some(count) if has_queue(topology.partition(count)).await? => "more partitions",
-            Some(count) if partitioned && !has_queue(topology.partition(count - 1)).await? => {
+            // A partition that was deleted by mistake has left its parking queue behind.
+            Some(count)
+                if partitioned
+                    && !has_queue(topology.partition(count - 1)).await?
+                    && !has_queue(parking_queue(&topology.partition(count - 1))).await? =>
+            {
                 "fewer partitions"
             }
             _ => return Ok(()),
@@ -119,6 +127,61 @@ impl Client<'_> {
              events. Keep the number, or stop the relay, let the queues drain and delete them first",
             topology.queue
         )))
+    }
+
+    /// Leaves the routing among the partitions as it is while they are in use. Binding a partition moves aggregates
+    /// to it, whose new events would overtake those that are still queued.
+    async fn protect_partitions(
+        &self,
+        topology: &Topology,
+        declarations: &mut [Declaration],
+    ) -> Result<(), TopologyError> {
+        if topology.partitions.is_none() {
+            return Ok(());
+        }
+        let (mut missing, mut in_use) = (Vec::new(), None);
+        for Declaration { object, existed } in &*declarations {
+            match (object, existed) {
+                (
+                    TopologyObject::Queue { parking: Some(_), .. }
+                    | TopologyObject::Exchange { hash_header: Some(_), .. },
+                    Some(false),
+                ) => missing.push(object),
+                (TopologyObject::Queue { name, parking: Some(_) }, Some(true))
+                    if in_use.is_none() && self.is_in_use(name).await? =>
+                {
+                    in_use = Some(name);
+                }
+                _ => {}
+            }
+        }
+        let Some(in_use) = in_use else { return Ok(()) };
+        if !missing.is_empty() {
+            return Err(TopologyError::Refused(repair_steps(topology, &missing, in_use)));
+        }
+        for Declaration { object, existed } in declarations {
+            if matches!(object, TopologyObject::Binding { to_exchange: false, .. }) {
+                *existed = Some(true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the queue may hold messages. Its length omits those that a consumer has not acknowledged.
+    async fn is_in_use(&self, queue: &str) -> Result<bool, Outage> {
+        let request = async {
+            let channel = self.broker.connection.create_channel().await?;
+            let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+            let status =
+                queue_status(|| channel.queue_declare(queue.into(), passive, FieldTable::default())).await?;
+            channel.close(200, ShortString::default()).await?;
+            Ok::<_, lapin::Error>(status.message_count() > 0 || status.consumer_count() > 0)
+        };
+        let limit = self.settings.confirm_timeout;
+        timeout(limit, request)
+            .await
+            .map_err(|_| Outage::silent(&format!("look into queue {queue:?}"), limit))?
+            .map_err(|error| self.broker.lost(&error))
     }
 
     /// Returns whether the object exists, and fails if it does with other settings.
@@ -201,6 +264,30 @@ impl Client<'_> {
             None => Err(self.broker.lost(&error)),
         }
     }
+}
+
+/// Explains how to restore the missing parts of a partitioned queue that is in use.
+fn repair_steps(topology: &Topology, missing: &[&TopologyObject], in_use: &str) -> String {
+    let mut steps = vec!["Stop the standby relays, and then the active one.".to_owned()];
+    // A consumer reads no partition while one is missing. Nothing is routed to a queue that is bound in this way.
+    steps.extend(missing.iter().filter_map(|object| match object {
+        TopologyObject::Queue { name, .. } => Some(format!(
+            "Let the consumers subscribe again: postrider queue declare '{name}' --exchange amq.direct --bind unused"
+        )),
+        _ => None,
+    }));
+    steps.push("Wait until all partitions are empty, and stop the consumers.".to_owned());
+    steps.push("Repeat this command, and start the consumers and the relays.".to_owned());
+    let steps: Vec<_> =
+        (1..).zip(steps).map(|(number, step): (u32, _)| format!("  {number}. {step}")).collect();
+    let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
+    format!(
+        "declare queue {:?}: it lacks {}, and {in_use:?} has messages or consumers. Changing the partitions now \
+         would reorder events, so nothing was modified. To repair it:\n{}",
+        topology.queue,
+        missing.join(" and "),
+        steps.join("\n")
+    )
 }
 
 /// Adds the likely fix to a refusal.

@@ -21,6 +21,7 @@ use super::message::ParkedMessage;
 use crate::outage::Outage;
 use crate::tools::connection::LapinConnection;
 use crate::tools::lapin_error::{describe, is_channel_error, reply_code};
+use crate::tools::queue_status::{LEADER_TIMEOUT, queue_status};
 
 /// After this long without a delivery, the queue is asked whether it is empty.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,10 +29,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many messages are in memory at a time while the rest of the queue is refreshed.
 const REFRESH_BATCH: u16 = 200;
-/// RabbitMQ reports a quorum queue as empty if its leader does not answer within this time.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(250);
-/// Bounds the repetitions on a network where every reply takes longer than that.
-const STATUS_ATTEMPTS: u32 = 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -267,17 +264,9 @@ impl Reader {
         closed
     }
 
-    /// Returns the queue's length and number of consumers. A slow reply that reports no messages is repeated.
+    /// Returns the queue's length and number of consumers.
     async fn status(&self) -> Result<lapin::Queue, ParkingError> {
-        let mut attempts = 1;
-        loop {
-            let asked = Instant::now();
-            let status = self.declare_passively().await?;
-            if status.message_count() > 0 || asked.elapsed() < LEADER_TIMEOUT || attempts == STATUS_ATTEMPTS {
-                return Ok(status);
-            }
-            attempts += 1;
-        }
+        queue_status(|| self.declare_passively()).await
     }
 
     async fn declare_passively(&self) -> Result<lapin::Queue, ParkingError> {

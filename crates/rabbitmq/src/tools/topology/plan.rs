@@ -110,8 +110,12 @@ impl Topology {
     }
 }
 
+pub(super) fn parking_queue(name: &str) -> String {
+    format!("{name}{PARKED_SUFFIX}")
+}
+
 fn queue_with_parking(name: String) -> [TopologyObject; 2] {
-    let parking = format!("{name}{PARKED_SUFFIX}");
+    let parking = parking_queue(&name);
     [
         TopologyObject::Queue { name: parking.clone(), parking: None },
         TopologyObject::Queue { name, parking: Some(parking) },

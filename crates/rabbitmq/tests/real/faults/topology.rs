@@ -6,7 +6,10 @@ use std::num::NonZeroU16;
 use anyhow::{Context as _, Result};
 use futures_util::StreamExt as _;
 use lapin::message::Delivery;
-use lapin::options::{BasicConsumeOptions, BasicRejectOptions, QueueDeclareOptions};
+use lapin::options::{
+    BasicConsumeOptions, BasicRejectOptions, ExchangeDeleteOptions, QueueDeclareOptions, QueueDeleteOptions,
+    QueuePurgeOptions,
+};
 use lapin::types::FieldTable;
 use postrider_rabbitmq::{
     ParkingQueue, Partitions, Publisher, SendBackTo, Settings, Topology, declare_topology,
@@ -126,6 +129,48 @@ async fn check_partitions(client: &TestClient, settings: &Settings) -> Result<()
     Ok(())
 }
 
+/// Deletes each partition in turn under a backlog, and follows the steps that the refusal prints.
+async fn check_repair(client: &TestClient, settings: &Settings) -> Result<()> {
+    let (whole, queues) = (topology("torn", 3), ["torn.0", "torn.1", "torn.2"]);
+    declare_topology(settings, &whole, false).await?;
+    for deleted in queues {
+        publish(settings, "torn", 0..AGGREGATES).await?;
+        client.channel.queue_delete(deleted.into(), QueueDeleteOptions::default()).await?;
+        let error = declare_topology(settings, &whole, false).await.expect_err("a backlog").to_string();
+        assert!(
+            error.contains(&format!("declare '{deleted}' --exchange amq.direct --bind unused")),
+            "{error}"
+        );
+
+        let mut direct = settings.clone();
+        direct.exchange = "amq.direct".to_owned();
+        let alone = Topology { patterns: vec!["unused".to_owned()], ..topology(deleted, 0) };
+        declare_topology(&direct, &alone, false).await?;
+        declare_topology(settings, &whole, false).await?;
+        publish(settings, "torn", 0..AGGREGATES).await?;
+        assert_eq!(depth(client, deleted).await?, 0, "aggregates have moved under their backlog");
+
+        for queue in queues {
+            client.channel.queue_purge(queue.into(), QueuePurgeOptions::default()).await?;
+        }
+        declare_topology(settings, &whole, false).await?;
+        publish(settings, "torn", 0..AGGREGATES).await?;
+        eventually("the partition to receive events again", LIMIT, async || {
+            Ok((depth(client, deleted).await? > 0).then_some(()))
+        })
+        .await?;
+    }
+    // Unacknowledged messages do not count towards a queue's length.
+    for queue in queues {
+        client.channel.queue_purge(queue.into(), QueuePurgeOptions::default()).await?;
+    }
+    let _consumer = consume(client, "torn.0").await?;
+    client.channel.exchange_delete("torn.partitions".into(), ExchangeDeleteOptions::default()).await?;
+    let error = declare_topology(settings, &whole, false).await.expect_err("a consumer").to_string();
+    assert!(error.contains(r#"lacks x-consistent-hash exchange "torn.partitions""#), "{error}");
+    Ok(())
+}
+
 mod versioned {
     use super::*;
 
@@ -140,6 +185,7 @@ mod versioned {
         let client = TestClient::open(&server.guest_url()).await?;
         let settings = settings(&server.guest_url(), EXCHANGE)?;
         check_redelivery_and_dead_lettering(&client, &settings).await?;
-        check_partitions(&client, &settings).await
+        check_partitions(&client, &settings).await?;
+        check_repair(&client, &settings).await
     }
 }
