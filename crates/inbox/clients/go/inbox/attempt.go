@@ -14,9 +14,7 @@ import (
 // For how long batches take turns after one of them had a conflict.
 const turns = 30 * time.Second
 
-// How often an interruption of one message's handler counts as an outage. A handler that rolls back and then runs a slow
-// statement looks like one whose session has vanished, and must not be repeated for ever.
-const freeInterruptions = 3
+var errContended = errors.New("another transaction holds this message or its aggregate")
 
 // The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
 var interference = []string{"55P03", "57014", "42P07"}
@@ -38,10 +36,10 @@ type jobResult struct {
 }
 
 // check returns an error unless the database accepts a claim. The trial claim is rolled back.
-func (a *attempt[T]) check(ctx context.Context) error {
+func (a *attempt[T]) check(ctx context.Context, timeout time.Duration) error {
 	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.store.inOrder())
 	if err == nil {
-		err = a.claimAnd(ctx, trial, &progress{}, false, func(T, *watched) error { return errRollback })
+		err = a.claimAnd(ctx, trial, &progress{}, timeout, false, func(T, *watch) error { return errRollback })
 	}
 	if errors.Is(err, errRollback) {
 		return nil
@@ -55,7 +53,12 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 	first, started := jobs[0], time.Now()
 	first.tried = true
 	results, err := a.handle(ctx, jobs, handler)
-	if err != nil && ctx.Err() == nil {
+	switch {
+	case err == nil || ctx.Err() != nil:
+	// The trial claim tells a lock on one message from a locked table or an overloaded server.
+	case isTimeout(err) && a.check(ctx, lockWait) == nil:
+		results = []jobResult{{first, resultOf(kindContended, errContended)}}
+	default:
 		results = []jobResult{{first, beforeHandler(err)}}
 	}
 	if len(results) == 0 {
@@ -66,7 +69,7 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 		if len(jobs) > 1 {
 			a.split(r.err)
 		}
-	case kindStale, kindEarly, kindMismatch, kindInvalid:
+	case kindStale, kindEarly, kindMismatch, kindInvalid, kindContended:
 		if err := a.cancelNote(ctx, first); err != nil {
 			results[0].result = beforeHandler(err)
 		}
@@ -100,16 +103,14 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	var p progress
 	until := a.turnsUntil.Load()
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
-	err = a.claimAnd(ctx, c, &p, takeTurn, func(argument T, t *watched) error {
-		a.reporter.problems.clear(first)
+	err = a.claimAnd(ctx, c, &p, a.timeout(), takeTurn, func(argument T, t *watch) error {
+		a.reporter.databaseWorks(first)
 		return p.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
-			t.enter(phaseHandler)
 			lent, takeBack := lend(argument, t.session)
 			defer takeBack()
-			return a.call(t, handler, j.message, lent)
+			return t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
 		})
 	})
-	unanswered, _ := err.(*unansweredError)
 	switch {
 	case err == nil:
 		results := make([]jobResult, len(p.verdicts))
@@ -117,16 +118,8 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 			results[i] = jobResult{jobs[i], result{kind: kind(verdict)}}
 		}
 		return results, nil
-	case ctx.Err() != nil:
+	case ctx.Err() != nil, err == errNoAnswer:
 		return nil, err
-	case unanswered != nil:
-		if unanswered.inHandler {
-			first.interruptions++
-		}
-		if !unanswered.inHandler || first.interruptions <= freeInterruptions {
-			return nil, err
-		}
-		p.failure, p.lost = err, true
 	case p.failure != nil:
 	case len(jobs) > 1 && jobs[1].tried:
 		a.split(err)
@@ -155,14 +148,16 @@ func (a *attempt[T]) claimOf(j *job) (claim, error) {
 }
 
 // claimAnd claims a message in a new transaction and calls work.
-func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTurn bool, work func(T, *watched) error) error {
+func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, timeout time.Duration, takeTurn bool,
+	work func(T, *watch) error,
+) error {
 	for readOnly := false; ; *p = (progress{}) {
 		readCommitted := a.fallbacks.readCommitted.Load()
 		// database/sql needs a round trip for each statement of the setup.
 		p.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
-		err := supervise(ctx, a.watchdog, a.database, func(argument T, t *watched) error {
+		err := supervise(ctx, a.watchdog, a.database, func(argument T, t *watch) error {
 			*p = progress{oneCall: p.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetch(a.opening(t, c, p.oneCall, readCommitted, takeTurn))
+			verdict, err := t.fetch(a.opening(t, c, timeout, p.oneCall, readCommitted, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
@@ -187,20 +182,20 @@ func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, takeTur
 }
 
 // opening returns the statements that prepare a transaction for a handler and make its first claim.
-func (a *attempt[T]) opening(t *watched, c claim, oneCall, readCommitted, takeTurn bool) (setup []statement, query statement) {
+func (a *attempt[T]) opening(t *watch, c claim, timeout time.Duration, oneCall, readCommitted, takeTurn bool) ([]statement, statement) {
 	if oneCall {
-		query = a.inbox.claimStatement(c, fmt.Sprintf("postrider.inbox_guard(%d, %d)", a.process, a.timeout()))
-		query.arguments = append(query.arguments, t.key)
-		query.text += fmt.Sprintf(", pg_advisory_xact_lock_shared($%d::bigint)", len(query.arguments))
+		query := a.inbox.claimStatement(c, "postrider.inbox_guard")
+		query.arguments = append(query.arguments, t.number)
+		query.text += fmt.Sprintf("($%d::integer, %d)", len(query.arguments), timeout.Milliseconds())
 		return nil, query
 	}
-	setup = a.setup(t, readCommitted, 0)
+	steps := setup(t, readCommitted, limits{statement: timeout})
 	if takeTurn {
 		// This waits for the consumer's other batches that have taken the lock, in any process.
 		lock := fmt.Sprintf("select pg_advisory_xact_lock(1886352245, hashtext('%x'))::text", a.inbox.Consumer)
-		setup = append(setup, statement{text: lock})
+		steps = append(steps, statement{text: lock})
 	}
-	return append(setup, guard...), a.inbox.claimStatement(c, anyIsolation)
+	return append(steps, guard...), a.inbox.claimStatement(c, anyIsolation)
 }
 
 // split deals with an error of a batch that costs no attempt. The jobs that it reached are now marked as tried.
@@ -227,7 +222,7 @@ func beforeHandler(err error) result {
 	case isConflict(err):
 		return resultOf(kindConflict, err)
 	}
-	return resultOf(kindOutage, explain(err))
+	return unavailable(err)
 }
 
 // afterHandler classifies an error of the handler or the commit.

@@ -10,50 +10,66 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// The server ends a short transaction whose client has been silent for this long.
-const shortIdleLimit = 20 * time.Second
+const (
+	// The server ends a short transaction whose client has been silent for this long.
+	shortIdleLimit = 20 * time.Second
+	// How long a worker waits for a message that another transaction holds. A heartbeat has to fit into this time,
+	// because it finds a frozen process only while that blocks this one.
+	lockWait = 3 * time.Second
+)
 
 // calls runs the library's short transactions.
 type calls struct {
 	inbox     Inbox
 	config    Options
-	transact  func(ctx context.Context, work func(*watched) error) error
+	transact  func(ctx context.Context, work func(*watch) error) error
 	ownPool   bool
-	process   int32
 	fallbacks fallbacks
 	watchdog  *watchdog
 }
 
 // fetch runs a query in a transaction of its own.
-func (c *calls) fetch(ctx context.Context, query string, arguments ...any) (value string, err error) {
-	err = c.transact(ctx, func(t *watched) (err error) {
-		value, err = t.fetch(c.setup(t, true, shortIdleLimit), statement{query, arguments})
+func (c *calls) fetch(ctx context.Context, query string, arguments ...any) (string, error) {
+	return c.call(ctx, 0, statement{query, arguments})
+}
+
+// fetchImpatiently is like fetch, but waits only briefly for a lock.
+func (c *calls) fetchImpatiently(ctx context.Context, query string, arguments ...any) (string, error) {
+	return c.call(ctx, lockWait, statement{query, arguments})
+}
+
+func (c *calls) call(ctx context.Context, lockLimit time.Duration, query statement) (value string, err error) {
+	err = c.transact(ctx, func(t *watch) (err error) {
+		value, err = t.fetch(setup(t, true, limits{c.timeout(), lockLimit, shortIdleLimit}), query)
 		return err
 	})
 	return value, err
 }
 
-// setup overrides the role's defaults, locally so that a pooler can be used, and names the process and the transaction.
-func (c *calls) setup(t *watched, readCommitted bool, idleLimit time.Duration) []statement {
+// limits are the server's timeouts for a transaction. Zero turns one off.
+type limits struct{ statement, lock, idle time.Duration }
+
+// setup overrides the role's defaults, locally so that a pooler can be used, and marks the session.
+func setup(t *watch, readCommitted bool, l limits) []statement {
 	mode := "set transaction read write"
 	if readCommitted {
 		mode = "set transaction isolation level read committed read write"
 	}
 	settings := fmt.Sprintf(`select set_config('statement_timeout', '%d', true),
-		set_config('lock_timeout', '0', true), set_config('idle_in_transaction_session_timeout', '%d', true),
-		pg_advisory_xact_lock_shared(1886352244, %d)::text, pg_advisory_xact_lock_shared($1::bigint)::text`,
-		c.timeout(), idleLimit.Milliseconds(), c.process)
-	return []statement{{text: mode}, {settings, []any{t.key}}}
+		set_config('lock_timeout', '%d', true), set_config('idle_in_transaction_session_timeout', '%d', true),
+		pg_advisory_xact_lock_shared(1886352244, $1::integer)::text`,
+		l.statement.Milliseconds(), l.lock.Milliseconds(), l.idle.Milliseconds())
+	return []statement{{text: mode}, {settings, []any{t.number}}}
 }
 
-// timeout returns the time limit of a statement in milliseconds.
-func (c *calls) timeout() int64 {
-	return min(c.config.StatementTimeout.Milliseconds(), math.MaxInt32)
+// timeout returns the time limit of a statement, as PostgreSQL can represent it.
+func (c *calls) timeout() time.Duration {
+	return min(c.config.StatementTimeout.Truncate(time.Millisecond), math.MaxInt32*time.Millisecond)
 }
 
 // deadline returns how long the library waits for a server that shows no sign of life.
 func (c *calls) deadline() time.Duration {
-	return cmp.Or(time.Duration(c.timeout())*time.Millisecond, defaultStatementTimeout) + 5*time.Second
+	return cmp.Or(c.timeout(), defaultStatementTimeout) + grace
 }
 
 // untraced returns a context whose span is not sampled, so that an instrumented driver records no spans under it.

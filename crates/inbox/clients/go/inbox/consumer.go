@@ -2,6 +2,8 @@ package inbox
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -11,9 +13,9 @@ import (
 // Consume handles each message of a queue once, and each aggregate in order. It returns nil when ctx ends, and
 // an error only for an invalid configuration.
 //
-// A message is acknowledged only after it was committed, stored or parked, and is never requeued. If the
-// broker connection is lost, Consume finishes the messages that it has begun before it subscribes again. An outage of
-// the database or the parking queue therefore costs at most one delivery, however long it lasts.
+// A message is acknowledged only after it was committed, stored or parked, and is never requeued. After a
+// subscription has ended, Consume subscribes again only when it can work. An outage of the database or the parking
+// queue therefore costs at most one delivery, however long it lasts.
 func (i Inbox) Consume(ctx context.Context, handler Handler, config Config) error {
 	return i.ConsumeWith(ctx, handler.ofDeliveries(), Options{Config: config})
 }
@@ -45,7 +47,7 @@ func consume[T any](ctx context.Context, inbox Inbox, database transactor[T], ha
 	c := &consumer[T]{runner: r, handler: handler, brokers: brokers, sources: newSources(config)}
 	r.reporter.reportConnected()
 	r.reporter.problems.set(c, ReasonStarting, "")
-	defer r.watchdog.stopHeartbeat()
+	defer r.watchdog.close()
 	tasks := []<-chan struct{}{background(func() { c.keepSubscribed(ctx) })}
 	if r.retries != nil {
 		tasks = append(tasks, background(func() { r.retries.poll(ctx, handler) }))
@@ -73,12 +75,14 @@ func (c *consumer[T]) keepSubscribed(ctx context.Context) {
 	for ctx.Err() == nil {
 		reason, err := ReasonDatabase, c.prepare(ctx)
 		if err == nil {
-			if err = c.connect(ctx); err != errStuck {
+			if err = c.connect(ctx); !errors.Is(err, errResigned) {
 				reason = ReasonBroker
 			}
 		}
 		if ctx.Err() == nil {
-			c.reporter.problems.set(c, reason, describe(err))
+			if !errors.Is(err, errCrowded) {
+				c.reporter.problems.set(c, reason, describe(err))
+			}
 			c.outages++
 			c.config.Logger.Warn("cannot consume from "+c.config.Queue+", retrying", "error", err)
 			sleep(ctx, backoff(c.outages, 5*time.Second))
@@ -88,10 +92,10 @@ func (c *consumer[T]) keepSubscribed(ctx context.Context) {
 
 // prepare returns an error unless the database is ready for the queue's messages.
 func (c *consumer[T]) prepare(ctx context.Context) error {
-	if isClosed(c.watchdog.whenStuck()) {
-		return errStuck
+	if c.watchdog.isInTrouble() {
+		return fmt.Errorf("the database has not answered in time, so %w", errResigned)
 	}
-	if err := c.attempt.check(ctx); err != nil {
+	if err := c.attempt.check(ctx, c.timeout()); err != nil {
 		return err
 	}
 	if c.config.Partitions > 0 {

@@ -27,12 +27,12 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 			return err
 		}
 		defer func() { _ = conn.Close() }()
-		// A handler that calls this function passes the context of a transaction that already has its session.
-		if t, isWatched := ctx.Value(watchedKey{}).(*watched); isWatched && t.session == nil {
-			defer t.setSocket(nil)
+		// A handler can call this function with the context of a transaction that already has its session.
+		if t, isWatched := ctx.Value(watchKey{}).(*watch); isWatched && t.session == nil {
+			defer t.setConnection(nil)
 			_ = conn.Raw(func(raw any) error {
 				if driver, isPgx := raw.(interface{ Conn() *pgx.Conn }); isPgx {
-					t.setSocket(socketOf(driver.Conn()))
+					t.setConnection(driver.Conn())
 				}
 				return nil
 			})
@@ -62,19 +62,27 @@ type session interface {
 	fetch(ctx context.Context, setup []statement, query statement) (string, error)
 	// finish runs the transaction's last statement, and may send the commit with it.
 	finish(ctx context.Context, text string) error
-	// blocked reports whether the connection has been waiting for the server since the previous call. The watchdog
-	// calls it while a handler is using the session.
-	blocked() (blocked, known bool)
+	// look returns the signs of life since the previous call. The watchdog calls it while the session is in use.
+	// During a handler, it passes how often the contexts of the transaction have been used.
+	look(handlerUses *int64) signs
 	// identity is equal for sessions that would send their statements over the same connection.
 	identity() any
 }
 
-// transactor is a Database for either kind of driver.
-type transactor[T any] interface {
-	transact(t *watched, work func(T, session) error) error
+// signs is what a driver shows of its connection.
+type signs struct {
+	waiting  waiting
+	answered bool
+	sent     bool
+	traffic  bool // Bytes that move during a statement would be seen.
 }
 
-func (d Database[T]) transact(t *watched, work func(T, session) error) error {
+// transactor is a Database for either kind of driver.
+type transactor[T any] interface {
+	transact(t *watch, work func(T, session) error) error
+}
+
+func (d Database[T]) transact(t *watch, work func(T, session) error) error {
 	return protect("the Database function", func() error {
 		return d(t, func(argument T, tx SQLTx) error { return work(argument, &sqlSession{tx: tx, inner: unwrap(tx)}) })
 	})
@@ -84,6 +92,8 @@ type sqlSession struct {
 	tx     SQLTx
 	inner  *sql.Tx         // Nil if tx hides it.
 	probed <-chan struct{} // Closed when the latest probe has found the connection free.
+	uses   int64           // Before that probe.
+	used   bool            // A statement has probably begun between the last two probes.
 }
 
 // unwrap finds the transaction inside a wrapper that embeds it, such as GORM's for prepared statements.
@@ -106,17 +116,22 @@ func (s *sqlSession) identity() any {
 	return s.inner
 }
 
-// blocked probes the lock that database/sql holds during each call of the driver. The probe waits for that lock, and
-// is then refused for the name of its argument, so it never reaches the driver.
-func (s *sqlSession) blocked() (blocked, known bool) {
-	if s.inner == nil {
-		return false, false
+// look probes the lock that database/sql holds during each call of the driver. The probe waits for that lock, and is
+// then refused for the name of its argument, so it never reaches the driver.
+//
+// database/sql hides the answers, but uses the context of each statement. If the lock is free after such a use, the
+// statement has been answered.
+func (s *sqlSession) look(handlerUses *int64) signs {
+	if s.inner == nil || handlerUses == nil {
+		return signs{waiting: waitingUnknown}
 	}
 	if s.probed != nil && !isClosed(s.probed) {
-		return true, true
+		return signs{waiting: waitingYes}
 	}
+	answered := s.used
+	s.used, s.uses = s.probed != nil && *handlerUses != s.uses, *handlerUses
 	s.probed = background(func() { _, _ = s.inner.Exec("", sql.Named("?", nil)) })
-	return false, true
+	return signs{waiting: waitingNo, answered: answered}
 }
 
 func (s *sqlSession) exec(ctx context.Context, text string, arguments ...any) error {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"runtime"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -61,6 +62,7 @@ type subject struct {
 	pool    *sql.DB
 	health  inbox.Health
 	process func(handler func(execute) error)
+	given   []context.Context // To each call of a handler.
 }
 
 // plainDatabase hides the connection from the library, as an ORM does.
@@ -89,16 +91,20 @@ func newSubject(t *testing.T, driver string) *subject {
 		database = plainDatabase(s.pool)
 	}
 	own, supplied := must(in.NewProcessorWith(options)), must(inbox.NewProcessorIn(in, database, options))
+	limited, cancel := context.WithTimeout(ctx, 100*time.Second)
+	t.Cleanup(cancel)
 	s.process = func(handler func(execute) error) {
-		limited, cancel := context.WithTimeout(ctx, 100*time.Second)
-		defer cancel()
+		m := numbered("a", 1)
+		m.ID = fmt.Sprint(len(s.given))
 		var err error
 		if driver == "pgx" {
-			_, err = own.Process(limited, numbered("a", 1), func(_ context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+			_, err = own.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+				s.given = append(s.given, given)
 				return handler(func(query string) error { return errorOf(tx.Exec(ctx, query)) })
 			})
 		} else {
-			_, err = supplied.Process(limited, numbered("a", 1), func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
+			_, err = supplied.Process(limited, m, func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
+				s.given = append(s.given, given)
 				if driver != "orm" {
 					given = ctx // Only an ORM's handler has to pass its context on.
 				}
@@ -128,6 +134,7 @@ func TestDeadlines(t *testing.T) {
 		"a cut before the commit": func(execute) error { return nil },
 	} {
 		start(name, "pgx sql orm", func(t *testing.T, s *subject) {
+			s.process(func(execute) error { return nil })
 			runs := 0
 			s.process(func(run execute) error {
 				if runs++; runs > 1 {
@@ -137,6 +144,7 @@ func TestDeadlines(t *testing.T) {
 				return afterCut(run)
 			})
 			equal(t, runs, 2)
+			equal(t, s.given[0].Err(), nil) // A task of the earlier handler keeps running.
 		})
 	}
 	start("a slow statement", "pgx orm", func(t *testing.T, s *subject) { checkUninterrupted(t, s, slowStatement) })
@@ -157,6 +165,8 @@ func TestDeadlines(t *testing.T) {
 		s.pool.SetMaxOpenConns(1)
 		checkUninterrupted(t, s, func(run execute) error { return run(slowCommit(10)) })
 	})
+	start("short statements on the only connection", "orm", checkCrowded)
+	start("a message that another process holds", "pgx", checkContended)
 	start("dead idle connections", "orm", func(t *testing.T, s *subject) {
 		var idle [15]*sql.Conn // One deadline for each would exceed the time limit.
 		s.pool.SetMaxIdleConns(len(idle))
@@ -182,6 +192,65 @@ func TestDeadlines(t *testing.T) {
 			return nil
 		})
 	})
+}
+
+// checkCrowded lets a poll for retries wait beyond its deadline while a handler's statements are answered.
+func checkCrowded(t *testing.T, s *subject) {
+	s.pool.SetMaxOpenConns(1)
+	options := inbox.Options{Config: quiet, RetryFor: time.Hour, Health: &s.health}
+	options.StatementTimeout = 2 * time.Second
+	processor := must(inbox.NewProcessorIn(inbox.New(t.Name()), plainDatabase(s.pool), options))
+	verdict, err := processor.Process(ctx, numbered("a", 1), func(given context.Context, _ inbox.Delivery, tx *sql.Tx) error {
+		polled := make(chan error, 1)
+		go func() { polled <- errorOf(processor.RunDue(ctx, nil)) }()
+		for ; len(polled) == 0; time.Sleep(100 * time.Millisecond) {
+			must(tx.ExecContext(given, "select 1"))
+		}
+		equal(t, <-polled, nil)
+		equal(t, s.health.Status(), inbox.Status{Ready: true})
+		return nil
+	})
+	equal(t, err, nil)
+	equal(t, verdict, inbox.Process)
+}
+
+func checkContended(t *testing.T, s *subject) {
+	in, holder := inbox.New(t.Name()), must(connect(t).Begin(ctx))
+	must(in.Claim(ctx, holder, numbered("a", 1).Message))
+	options := inbox.Options{Config: quiet, RetryFor: time.Hour, Health: &s.health}
+	options.StatementTimeout = 2 * time.Second
+	processor := must(in.NewProcessorWith(options))
+	defer processor.Close()
+	limited, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	equal(t, must(processor.Process(limited, numbered("a", 1), succeed)), inbox.Deferred)
+	equal(t, s.health.Status(), inbox.Status{Ready: true})
+}
+
+func TestATerminatedSessionLeavesNoGoroutine(t *testing.T) {
+	processor := must(inbox.New("terminated").NewProcessorWith(inbox.Options{Config: quiet}))
+	defer processor.Close()
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	const rounds = 20
+	admin, before := connect(t), runtime.NumGoroutine()
+	for i := range rounds {
+		var pid uint32
+		must(processor.ProcessOnce(running, numbered("a", i+1), func(_ context.Context, _ inbox.Delivery, tx pgx.Tx) error {
+			pid = tx.Conn().PgConn().PID()
+			return nil
+		}))
+		must(admin.Exec(ctx, "select pg_terminate_backend($1)", pid))
+		for must(admin.Exec(ctx, "select from pg_stat_activity where pid = $1", pid)).RowsAffected() > 0 {
+			time.Sleep(time.Millisecond)
+		}
+		equal(t, processor.Check(running) != nil, true)
+	}
+	for end := time.Now().Add(30 * time.Second); runtime.NumGoroutine() > before+rounds/2; time.Sleep(50 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("there are %d goroutines instead of %d", runtime.NumGoroutine(), before)
+		}
+	}
 }
 
 func slowStatement(run execute) error {

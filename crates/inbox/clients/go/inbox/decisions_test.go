@@ -87,7 +87,7 @@ func observe(t *testing.T, c decision, mode string) (seen observation) {
 	seen = observation{}
 	decide(c.Result, start.Add(time.Duration(c.ElapsedMs)*time.Millisecond))
 	status := r.config.Health.Status()
-	if status.Ready != (connected == 1) {
+	if (status.Reason == ReasonDatabase) != (connected == 0) {
 		t.Errorf("the gauge is %d with the status %+v", connected, status)
 	}
 	names := map[action]string{actionWait: "wait", actionStore: "store", actionPark: "park", actionAcknowledge: "acknowledge"}

@@ -37,7 +37,7 @@ type taken struct {
 func (*deferrals) inOrder() bool { return true }
 
 func (d *deferrals) start(ctx context.Context, c claim, alone bool) (string, error) {
-	return d.fetch(ctx, selectStart+"postrider.inbox_start_in_order($1, $2, $3, $4, $5)",
+	return d.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_in_order($1, $2, $3, $4, $5)",
 		d.inbox.Consumer, c.ID, c.Aggregate, alone, c.source)
 }
 

@@ -8,9 +8,6 @@ import (
 	"strings"
 )
 
-var errStuck = errors.New("the database does not answer, and the wait for it cannot be ended: " +
-	"pass the context to each statement, and use a driver that obeys it")
-
 // panicError is the failure of a handler or a callback that panicked.
 type panicError struct {
 	culprit string
@@ -146,6 +143,17 @@ func isStandby(err error) bool {
 func isDisconnection(err error) bool {
 	code := sqlstate(err)
 	return err != nil && (code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P"))
+}
+
+// mayLackRoom reports whether the error can mean that a pool, a pooler or the server has no connection to spare.
+func mayLackRoom(err error) bool {
+	return isDisconnection(err) || sqlstate(err) == "53300"
+}
+
+// isTimeout reports whether PostgreSQL has ended a statement for its lock timeout or its statement timeout.
+func isTimeout(err error) bool {
+	code := sqlstate(err)
+	return code == "55P03" || code == "57014"
 }
 
 // isUnreachable reports whether a statement of the library has not reached a primary.

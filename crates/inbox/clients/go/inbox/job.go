@@ -25,8 +25,6 @@ type job struct {
 	duration time.Duration // Of the last attempt.
 	tried    bool          // A transaction has reached the job before, so it does not join a batch.
 
-	interruptions int // How often the watchdog has interrupted its handler.
-
 	// The store remembers what it has written, which saves round trips.
 	noted       bool // The inbox has a note that an attempt has started.
 	hasBaseline bool

@@ -60,11 +60,11 @@ func newMetrics(consumer, queue string) *metrics {
 // connected returns a function that sets the gauge of a consumer loop.
 func (m *metrics) connected() func(Status) {
 	gauge, err := m.meter.Int64Gauge("postrider_inbox_connected",
-		metric.WithDescription("1 while the loop is ready, and otherwise 0."))
+		metric.WithDescription("1 while consuming, 0 while waiting for the broker or the database."))
 	gauge = orNoop[metric.Int64Gauge](gauge, err, noop.Int64Gauge{})
 	return func(status Status) {
 		var value int64
-		if status.Ready {
+		if status.Ready || status.Reason == ReasonParking || status.Reason == ReasonFull {
 			value = 1
 		}
 		gauge.Record(context.Background(), value, m.labels)

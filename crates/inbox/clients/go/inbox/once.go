@@ -13,7 +13,7 @@ func (p *ProcessorOf[T]) ProcessOnce(ctx context.Context, m Delivery, handler Ha
 	defer p.mutex.Unlock()
 	r, j := p.runner, &job{message: m.withOriginalRoute()}
 	defer r.reporter.problems.clear(j)
-	defer r.watchdog.stopHeartbeat()
+	defer r.watchdog.close()
 	var returned error
 	r.attemptInTurn(ctx, []*job{j}, func(ctx context.Context, m Delivery, tx T) error {
 		returned = handler(ctx, m, tx)

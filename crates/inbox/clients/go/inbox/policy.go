@@ -77,7 +77,7 @@ func nextInAnyMode(last step, h *history, r result) step {
 		return step{action: actionWait, pause: 100 * time.Millisecond}
 	case kindFailed, kindPoison:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
-	case kindLocked:
+	case kindLocked, kindCrowded:
 		if last.problem == ReasonFull {
 			return last.repeat(time.Second, ReasonFull)
 		}
@@ -118,6 +118,8 @@ func (p parking) next(last step, h *history, r result, now time.Time) step {
 		}
 		r.firstFailedAt = h.earlySince
 		return step{action: actionPark, cause: r, reason: "early"}
+	case kindContended:
+		return step{action: actionWait, pause: 5 * time.Second}
 	case kindMismatch:
 		return step{action: actionPark, cause: r, reason: "mismatch"}
 	case kindInvalid:
@@ -147,6 +149,8 @@ func (deferring) next(last step, h *history, r result, _ time.Time) step {
 		return step{action: actionStore}
 	case kindEarly, kindMismatch, kindCrashed:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
+	case kindContended: // Unlike "failed", this reason needs no lock that the other transaction may have.
+		return step{action: actionStore, cause: r, reason: "early"}
 	case kindInvalid:
 		return step{action: actionStore, cause: r, reason: "poison"}
 	case kindInterrupted:

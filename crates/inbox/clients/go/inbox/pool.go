@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -38,8 +39,7 @@ type pooled struct {
 	// Whether a handler has taken conn out of tx, so that a goroutine could still use it.
 	exposed atomic.Bool
 
-	traffic     *traffic
-	begunBefore int64 // At the previous call of blocked.
+	traffic *traffic
 }
 
 func newPool(settings Config, workers int) (*pool, error) {
@@ -59,12 +59,12 @@ func newPool(settings Config, workers int) (*pool, error) {
 	return &pool{config: config, keep: max(workers, 1) + 1}, nil
 }
 
-func (p *pool) transact(ctx *watched, work func(pgx.Tx, session) error) error {
+func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 	c, err := p.take(ctx)
 	if err != nil {
 		return err
 	}
-	ctx.setSocket(socketOf(c.conn))
+	ctx.setConnection(c.conn)
 	if c.ended == nil {
 		if c.ended, err = c.conn.Begin(ctx); err == nil {
 			err = c.ended.Rollback(ctx)
@@ -91,11 +91,11 @@ func (p *pool) transact(ctx *watched, work func(pgx.Tx, session) error) error {
 		}
 		if !expected || c.exec(ctx, "rollback") != nil {
 			c.close()
-			p.close() // The idle connections have probably been lost too, and each would cost a try.
+			p.close()       // The idle connections have probably been lost too, and each would cost a try.
 			return err
 		}
 	}
-	ctx.setSocket(nil)
+	ctx.setConnection(nil)
 	if ctx.Err() != nil || !p.push(c) { // An interruption may have closed the socket.
 		c.close()
 	}
@@ -111,12 +111,12 @@ func (p *pool) push(c *pooled) (kept bool) {
 	return kept
 }
 
-func (p *pool) take(ctx *watched) (*pooled, error) {
+func (p *pool) take(ctx *watch) (*pooled, error) {
 	if c := p.pop(); c != nil {
 		return c, nil
 	}
-	ctx.enter(phaseConnecting)
-	defer ctx.enter(phaseLibrary)
+	ctx.setConnecting(true)
+	defer ctx.setConnecting(false)
 	var counted *traffic
 	config := p.config.Copy()
 	config.BuildFrontend = func(r io.Reader, w io.Writer) *pgproto3.Frontend {
@@ -170,7 +170,16 @@ func (c *pooled) fetch(ctx context.Context, setup []statement, query statement) 
 	}
 	var value sql.NullString
 	batch.Queue(query.text, query.arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(&value) })
-	err := c.conn.SendBatch(ctx, &batch).Close()
+	if err := ctx.Err(); err != nil {
+		return "", err
+	}
+	// If pgx watched the context, it would leak a goroutine whenever the server has terminated the session.
+	socket := socketOf(c.conn)
+	stop := context.AfterFunc(ctx, func() { _ = socket.Close() })
+	err := c.conn.SendBatch(context.Background(), &batch).Close()
+	if !stop() {
+		return "", ctx.Err()
+	}
 	return value.String, err
 }
 
@@ -182,29 +191,44 @@ func (c *pooled) close() {
 
 func (c *pooled) identity() any { return c }
 
-func (c *pooled) blocked() (blocked, known bool) {
-	before := c.begunBefore
-	c.begunBefore = c.traffic.begun.Load()
-	return c.begunBefore == before && c.traffic.ended.Load() < before, true
+func (c *pooled) look(*int64) signs {
+	s := signs{waiting: waitingNo, answered: c.traffic.received.Swap(false), sent: c.traffic.sent.Swap(false), traffic: true}
+	if c.traffic.running.Load() > 0 {
+		s.waiting = waitingYes
+	}
+	return s
 }
 
-// traffic counts the reads and writes of a connection.
+// traffic notes the reads and writes of a connection.
 type traffic struct {
-	reader       io.Reader
-	writer       io.Writer
-	begun, ended atomic.Int64
+	reader         io.Reader
+	writer         io.Writer
+	running        atomic.Int32
+	received, sent atomic.Bool
 }
 
 func (t *traffic) Read(buffer []byte) (int, error) {
-	t.begun.Add(1)
-	defer t.ended.Add(1)
-	return t.reader.Read(buffer)
+	t.running.Add(1)
+	defer t.running.Add(-1)
+	size, err := t.reader.Read(buffer)
+	if size > 0 {
+		t.received.Store(true)
+	}
+	return size, err
 }
 
-func (t *traffic) Write(buffer []byte) (int, error) {
-	t.begun.Add(1)
-	defer t.ended.Add(1)
-	return t.writer.Write(buffer)
+// Write sends a large buffer in pieces, so that a slow transfer shows its progress.
+func (t *traffic) Write(buffer []byte) (written int, err error) {
+	t.running.Add(1)
+	defer t.running.Add(-1)
+	for piece := range slices.Chunk(buffer, 64<<10) {
+		size, err := t.writer.Write(piece)
+		if written += size; err != nil {
+			return written, err
+		}
+		t.sent.Store(true)
+	}
+	return written, nil
 }
 
 // socketOf returns the connection beneath TLS, which can be closed without waiting for the peer.

@@ -142,7 +142,7 @@ func (p *ProcessorOf[T]) RunDue(ctx context.Context, handler HandlerOf[T]) (int,
 func (p *ProcessorOf[T]) Check(ctx context.Context) error {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	err := p.runner.attempt.check(ctx)
+	err := p.runner.attempt.check(ctx, p.runner.timeout())
 	if err == nil {
 		p.runner.warnOfStranded(ctx)
 	}
@@ -155,7 +155,7 @@ func (p *ProcessorOf[T]) Close() {
 	defer p.mutex.Unlock()
 	p.retrying.Lock()
 	defer p.retrying.Unlock()
-	p.runner.watchdog.stopHeartbeat()
+	p.runner.watchdog.close()
 	p.release()
 	p.runner.reporter.problems.set(p, ReasonStopped, "")
 }

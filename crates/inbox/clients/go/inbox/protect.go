@@ -43,7 +43,7 @@ func inspectable(err error) (safe error) {
 		return fmt.Errorf("the returned %T is its own cause", err)
 	}
 	// This calls each method that the library calls later.
-	_, _, _ = errors.Is(err, errStuck), sqlstate(err), stackOf(err)
+	_, _, _ = errors.Is(err, ErrPoison), sqlstate(err), stackOf(err)
 	return err
 }
 

@@ -33,6 +33,14 @@ func (r *reporter) reportConnected() {
 	}
 }
 
+// databaseWorks is called when a job has been claimed. That also ends the outage for the jobs that are still waiting.
+func (r *reporter) databaseWorks(claimed *job) {
+	r.problems.clearIf(func(p problem) bool {
+		j, isJob := p.owner.(*job)
+		return isJob && (j == claimed || p.reason == ReasonDatabase)
+	})
+}
+
 // report reports the job's last result, and the step that the policy has chosen.
 func (r *reporter) report(j *job) {
 	switch j.step.problem {
@@ -102,20 +110,25 @@ func (r *reporter) logResult(j *job) {
 	case kindConflict:
 		r.log(slog.LevelDebug, j, "conflict", "error", res.err)
 	case kindLost:
-		r.log(slog.LevelWarn, j, "lost the database connection", errorAttributes(res.err)...)
+		r.log(slog.LevelWarn, j, "lost the database connection, retrying", errorAttributes(res.err)...)
 	case kindOutage:
 		r.log(slog.LevelWarn, j, "cannot use the database, retrying", "error", res.err)
-	case kindLocked:
+	case kindCrowded:
+		r.log(slog.LevelWarn, j, "waiting for a database connection", "error", res.err)
+	case kindLocked, kindContended:
 		r.log(slog.LevelWarn, j, "waiting for a lock", "error", res.err)
 	case kindUnparkable:
 		r.log(slog.LevelWarn, j, "cannot park the message, retrying", "error", res.err)
 	case kindCounted:
 		r.log(slog.LevelWarn, j, fmt.Sprintf("failure %d: %s", res.attempts, describe(cause.err)), errorAttributes(cause.err)...)
 	case kindRetrying, kindBlocked:
-		if cause.err != nil {
-			r.log(slog.LevelWarn, j, string(cause.kind)+", deferred", errorAttributes(cause.err)...)
-		} else {
+		switch {
+		case cause.err == nil:
 			r.log(slog.LevelDebug, j, "deferred")
+		case j.step.outcome == "retry":
+			r.log(slog.LevelWarn, j, string(cause.kind)+", deferred for a retry", errorAttributes(cause.err)...)
+		default:
+			r.log(slog.LevelWarn, j, string(cause.kind)+", deferred", errorAttributes(cause.err)...)
 		}
 	case kindStopped:
 		r.log(slog.LevelError, j, "stopped: see `postrider inbox list`", errorAttributes(cause.err)...)

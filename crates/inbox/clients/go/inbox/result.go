@@ -2,6 +2,7 @@ package inbox
 
 import (
 	"cmp"
+	"errors"
 	"time"
 )
 
@@ -28,12 +29,13 @@ const (
 
 // An attempt has ended before the handler.
 const (
-	kindEarly    kind = "early"    // A lower sequence number is missing.
-	kindMismatch kind = "mismatch" // The id was handled with another body.
-	kindInvalid  kind = "invalid"  // The id, the sequence number or the stored form is unusable.
-	kindBehind   kind = "behind"   // The aggregate has deferred messages.
-	kindSuspect  kind = "suspect"  // A process died while this handler and others were running.
-	kindCrashed  kind = "crashed"  // Crashes have used up the attempts.
+	kindEarly     kind = "early"     // A lower sequence number is missing.
+	kindMismatch  kind = "mismatch"  // The id was handled with another body.
+	kindInvalid   kind = "invalid"   // The id, the sequence number or the stored form is unusable.
+	kindBehind    kind = "behind"    // The aggregate has deferred messages.
+	kindSuspect   kind = "suspect"   // A process died while this handler and others were running.
+	kindCrashed   kind = "crashed"   // Crashes have used up the attempts.
+	kindContended kind = "contended" // Another transaction holds the message or its aggregate.
 )
 
 // An attempt was rolled back.
@@ -65,7 +67,18 @@ const (
 )
 
 // An attempt or a step could not use the database.
-const kindOutage kind = "outage"
+const (
+	kindOutage  kind = "outage"
+	kindCrowded kind = "crowded" // It got no connection, although the database is answering the loop's other ones.
+)
+
+// unavailable returns the result for an error that says nothing about the message.
+func unavailable(err error) result {
+	if errors.Is(err, errCrowded) {
+		return resultOf(kindCrowded, err)
+	}
+	return resultOf(kindOutage, explain(err))
+}
 
 // resultOf returns a result for an error that did not come from the handler.
 func resultOf(k kind, err error) result {

@@ -3,6 +3,7 @@ package inbox
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -59,6 +60,9 @@ func (r *retries[T]) take(ctx context.Context) (*taken, error) {
 	for alone := false; ctx.Err() == nil; {
 		r.gate.enter(alone)
 		t, err := r.deferrals.take(ctx, alone)
+		if errors.Is(err, errCrowded) {
+			t, err = &taken{}, nil // This finds nothing.
+		}
 		if err != nil {
 			r.gate.leave(alone)
 			if err = explain(err); ctx.Err() == nil {
@@ -74,7 +78,7 @@ func (r *retries[T]) take(ctx context.Context) (*taken, error) {
 		switch alone = t.Verdict == "alone"; t.Verdict {
 		case "alone", "again":
 		case "slow":
-			_ = r.watchdog.beat(ctx) // It logs its error.
+			r.watchdog.lookForFrozen(ctx)
 		default:
 			return nil, nil
 		}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"log/slog"
 	"math"
-	"math/rand/v2"
 	"sync/atomic"
 	"time"
 )
@@ -52,10 +51,10 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 		return nil, errors.New("the setting Queue must leave room for a partition's number within 255 bytes")
 	}
 	config = config.withDefaults()
-	c := &calls{inbox: inbox, config: config, process: rand.Int32(), fallbacks: fallbacks{logger: config.Logger}}
+	c := &calls{inbox: inbox, config: config, fallbacks: fallbacks{logger: config.Logger}}
 	_, c.ownPool = any(database).(*pool)
-	c.transact = func(ctx context.Context, work func(*watched) error) error {
-		return supervise(ctx, c.watchdog, database, func(_ T, t *watched) error { return work(t) })
+	c.transact = func(ctx context.Context, work func(*watch) error) error {
+		return supervise(ctx, c.watchdog, database, func(_ T, t *watch) error { return work(t) })
 	}
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
 	c.watchdog = newWatchdog(c, &r.reporter.problems)
@@ -177,7 +176,7 @@ func (r *runner[T]) afterStep(ctx context.Context, j *job, res result, err error
 	case sqlstate(err) == "55P03" || isConflict(err):
 		res = resultOf(kindLocked, err)
 	default:
-		res = resultOf(kindOutage, explain(err))
+		res = unavailable(err)
 	}
 	r.decide(j, res, time.Now())
 }

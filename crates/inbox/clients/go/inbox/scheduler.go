@@ -29,10 +29,21 @@ func (s *scheduler) add(j *job) {
 	s.jobs = append(s.jobs, j)
 }
 
-// dropUntried is for the end of a subscription, after which RabbitMQ delivers everything again. Finishing the
-// jobs that have begun keeps an outage from using up their deliveries.
-func (s *scheduler) dropUntried() {
-	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool { return !j.running && !j.tried })
+// dropReturned removes and returns the jobs of an ended subscription, which RabbitMQ delivers again.
+//
+// A job stays while it is running or has something to record. It also stays during a problem, so that the loop
+// subscribes again only when it can work, and an outage uses up one delivery.
+func (s *scheduler) dropReturned() (dropped []*job) {
+	keys := map[string]bool{}
+	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool {
+		if j.running || (!keys[j.key] && (j.step.problem != "" || j.step.action != actionWait || j.noted)) {
+			return false
+		}
+		keys[j.key], dropped = true, append(dropped, j)
+		return true
+	})
+	s.full = slices.DeleteFunc(s.full, func(j *job) bool { return slices.Contains(dropped, j) })
+	return dropped
 }
 
 // take returns the jobs for one transaction, or else how long to wait before asking again.

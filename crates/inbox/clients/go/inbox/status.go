@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // Status says whether a consumer is working. It may gain fields.
@@ -49,6 +50,8 @@ type problems struct {
 	publish func(Status)
 	mutex   sync.Mutex
 	current []problem
+	// Since when the database has been unusable without a break, or zero.
+	unableSince time.Time
 }
 
 type problem struct {
@@ -58,23 +61,53 @@ type problem struct {
 
 // set records or replaces the owner's problem.
 func (p *problems) set(owner any, reason, detail string) {
+	p.setLasting(owner, reason, detail, 0)
+}
+
+// setLasting is like set, for a problem that has already lasted for some time.
+func (p *problems) setLasting(owner any, reason, detail string, lasted time.Duration) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
+	if since := time.Now().Add(-lasted); reason == ReasonDatabase && (p.unableSince.IsZero() || since.Before(p.unableSince)) {
+		p.unableSince = since
+	}
 	if i := p.index(owner); i >= 0 {
 		p.current[i] = problem{owner, reason, detail}
 	} else {
 		p.current = append(p.current, problem{owner, reason, detail})
 	}
-	p.publish(p.status())
+	p.changed()
 }
 
 func (p *problems) clear(owner any) {
+	p.clearIf(func(other problem) bool { return other.owner == owner })
+}
+
+func (p *problems) clearIf(matches func(problem) bool) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	if i := p.index(owner); i >= 0 {
-		p.current = slices.Delete(p.current, i, i+1)
-		p.publish(p.status())
+	before := len(p.current)
+	if p.current = slices.DeleteFunc(p.current, matches); len(p.current) < before {
+		p.changed()
 	}
+}
+
+func (p *problems) changed() {
+	status := p.status()
+	if status.Reason != ReasonDatabase {
+		p.unableSince = time.Time{}
+	}
+	p.publish(status)
+}
+
+// unableFor returns for how long the database has been unusable, and why.
+func (p *problems) unableFor() (time.Duration, string) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	if p.unableSince.IsZero() {
+		return 0, ""
+	}
+	return time.Since(p.unableSince), p.status().Detail
 }
 
 func (p *problems) index(owner any) int {

@@ -27,7 +27,7 @@ type failures struct{ *calls }
 func (failures) inOrder() bool { return false }
 
 func (f failures) start(ctx context.Context, c claim, alone bool) (string, error) {
-	answer, err := f.fetch(ctx, selectStart+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
+	answer, err := f.fetchImpatiently(ctx, selectStart+"postrider.inbox_start_attempt($1, $2, $3, $4, $5)",
 		f.inbox.Consumer, c.ID, min(f.config.Attempts, math.MaxInt32), alone, c.source)
 	return answer, f.fallbacks.optional("inbox_start_attempt", err)
 }
@@ -39,7 +39,7 @@ func (f failures) save(ctx context.Context, j *job) (result, error) {
 		return result{}, err
 	}
 	answer, err := withStorable(j.step.cause.text, func(text string) (string, error) {
-		return f.fetch(ctx, query, f.inbox.Consumer, j.message.ID, text, f.inbox.Source)
+		return f.fetchImpatiently(ctx, query, f.inbox.Consumer, j.message.ID, text, f.inbox.Source)
 	})
 	if isAboutTheMessage(err) {
 		return invalid(err), nil
@@ -97,9 +97,9 @@ func (c *calls) setBaseline(ctx context.Context, j *job) error {
 		return nil
 	}
 	const query = "select postrider.inbox_set_baseline($1, $2, $3, $4::text::bigint, $5)::text"
-	_, err := c.fetch(ctx, query, c.inbox.Consumer, j.message.usableID(), aggregate, seq, c.inbox.Source)
+	_, err := c.fetchImpatiently(ctx, query, c.inbox.Consumer, j.message.usableID(), aggregate, seq, c.inbox.Source)
 	if isUnrepresentable(err) {
-		_, err = c.fetch(ctx, query, c.inbox.Consumer, nil, aggregate, seq, c.inbox.Source)
+		_, err = c.fetchImpatiently(ctx, query, c.inbox.Consumer, nil, aggregate, seq, c.inbox.Source)
 	}
 	if err = c.fallbacks.optional("inbox_set_baseline", err); err != nil && !isUnrepresentable(err) {
 		return err

@@ -19,6 +19,7 @@ type subscription[T any] struct {
 	arrivals  chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
 	finished  chan []*job
 	ended     error // Why no further delivery is accepted.
+	dropped   []*job
 }
 
 // subscribe returns the error that ended the subscription, once no worker is busy.
@@ -35,8 +36,8 @@ func (c *consumer[T]) subscribe(ctx context.Context, l *link, arguments amqp.Tab
 	}
 	c.reporter.problems.clear(c)
 	s.run(ctx)
-	c.abandon(ctx, s.scheduler.jobs...)
-	if l.channel.IsClosed() && s.ended != errStuck {
+	c.abandon(ctx, append(s.dropped, s.scheduler.jobs...)...)
+	if l.channel.IsClosed() && !errors.Is(s.ended, errResigned) {
 		return fmt.Errorf("the channel was closed: %v", <-closed)
 	}
 	return s.ended
@@ -95,8 +96,9 @@ func (s *subscription[T]) run(ctx context.Context) {
 			}
 		}()
 	}
-	timer, stuck := time.NewTimer(time.Hour), s.watchdog.whenStuck()
+	subscribed, timer, ticker := time.Now(), time.NewTimer(time.Hour), time.NewTicker(tick)
 	defer timer.Stop()
+	defer ticker.Stop()
 	for s.acceptArrived(); ctx.Err() == nil && (s.ended == nil || len(s.scheduler.jobs) > 0); s.acceptArrived() {
 		jobs, wait := s.scheduler.take()
 		if s.acks.wait(time.Now()) <= 0 || s.scheduler.needsAcknowledgements(jobs) {
@@ -114,13 +116,11 @@ func (s *subscription[T]) run(ctx context.Context) {
 			s.settle(jobs)
 		case j := <-s.arrivals:
 			s.accept(j)
-		case <-stuck: // Another process can take the queue over.
-			stuck = nil
-			s.acknowledge()
-			s.end(ReasonDatabase, errStuck)
-			s.link.close()
+		case <-ticker.C:
+			s.resignIfUnable(time.Since(subscribed))
 		}
 	}
+	stuck := s.watchdog.whenStuck()
 	for s.acknowledge(); s.scheduler.running > 0; s.acknowledge() {
 		select {
 		case jobs := <-s.finished:
@@ -129,6 +129,18 @@ func (s *subscription[T]) run(ctx context.Context) {
 			stuck = nil
 			s.link.close()
 		}
+	}
+}
+
+// resignIfUnable lets another process take the queue over. A problem that is left from before the subscription does
+// not count, because a trial claim has succeeded since.
+func (s *subscription[T]) resignIfUnable(age time.Duration) {
+	unable, detail := s.reporter.problems.unableFor()
+	if !errors.Is(s.ended, errResigned) && mustResign(min(unable, age), s.deadline(), len(s.scheduler.jobs) > 0) {
+		s.acknowledge()
+		s.end(ReasonDatabase, fmt.Errorf("%w: %s", errResigned, detail))
+		s.config.Logger.Warn("giving up the subscription to "+s.config.Queue, "error", detail)
+		s.link.close()
 	}
 }
 
@@ -152,8 +164,15 @@ func (s *subscription[T]) accept(j *job) {
 
 func (s *subscription[T]) end(reason string, err error) {
 	s.ended = err
-	s.scheduler.dropUntried()
 	s.reporter.problems.set(s.consumer, reason, err.Error())
+	s.dropReturned()
+}
+
+func (s *subscription[T]) dropReturned() {
+	for _, j := range s.scheduler.dropReturned() {
+		s.reporter.problems.clear(j)
+		s.dropped = append(s.dropped, j)
+	}
 }
 
 func (s *subscription[T]) settle(jobs []*job) {
@@ -163,6 +182,9 @@ func (s *subscription[T]) settle(jobs []*job) {
 		if j.result.kind == kindParked || j.result.kind == kindStopped {
 			s.acknowledge() // After a crash, the message could be parked or stored a second time.
 		}
+	}
+	if s.ended != nil {
+		s.dropReturned()
 	}
 }
 

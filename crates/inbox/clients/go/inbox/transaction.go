@@ -44,7 +44,7 @@ type progress struct {
 //
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
 // After a handler's failure, handleAll sets p.failure and returns errRollback.
-func (p *progress) handleAll(t *watched, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
+func (p *progress) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
 	var claims []claim
 	for _, j := range jobs[1:] {
 		c, err := inbox.newClaim(j.message.Message, inOrder)
@@ -82,7 +82,7 @@ func (p *progress) handleAll(t *watched, inbox Inbox, inOrder bool, jobs []*job,
 }
 
 // afterStatement blames the preceding handler for the errors that show that it broke or ended the transaction.
-func (p *progress) afterStatement(t *watched, err error) error {
+func (p *progress) afterStatement(t *watch, err error) error {
 	if err != nil && p.verdicts[len(p.verdicts)-1] == Process && slices.Contains([]string{"", "25P02", "34000"}, sqlstate(err)) {
 		return p.fail(t, err)
 	}
@@ -90,7 +90,7 @@ func (p *progress) afterStatement(t *watched, err error) error {
 }
 
 // fail records a handler's failure, and examines the state in which it left the transaction.
-func (p *progress) fail(t *watched, failure error) error {
+func (p *progress) fail(t *watch, failure error) error {
 	examine := examineGuard
 	if p.oneCall {
 		examine = checkGuard

@@ -35,7 +35,9 @@ var (
 		"sslcertmode": {"allow"}, "ssl_min_protocol_version": {"TLSv1.2"}, "ssl_max_protocol_version": nil,
 		"hostaddr": nil, "require_auth": nil, "requirepeer": nil, "requiressl": nil, "sslcrl": nil, "sslcrldir": nil,
 	}
-	libpqHints = []string{
+	// The library does not require that version, because it needs a newer Go.
+	needsNewerPgx = []string{"channel_binding", "require_auth", "sslcertmode"}
+	libpqHints    = []string{
 		"keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "fallback_application_name", "sslcompression",
 	}
 )
@@ -57,13 +59,21 @@ func parseDatabaseURL(text string, logger *slog.Logger) (config *pgx.ConnConfig,
 	for name, value := range config.RuntimeParams {
 		harmless, isDemand := libpqDemands[name]
 		if isDemand && !slices.Contains(harmless, value) {
-			return nil, fmt.Errorf("pgx does not support this setting of %s: remove the parameter", name)
+			return nil, unsupported(name)
 		}
 		if isDemand || slices.Contains(libpqHints, name) {
 			delete(config.RuntimeParams, name)
 		}
 	}
 	return config, nil
+}
+
+// unsupported explains a parameter that the application's version of pgx has not recognised.
+func unsupported(name string) error {
+	if slices.Contains(needsNewerPgx, name) {
+		return fmt.Errorf("this setting of %s needs pgx 5.12 or later: run `go get github.com/jackc/pgx/v5@latest`", name)
+	}
+	return fmt.Errorf("pgx does not support this setting of %s", name)
 }
 
 // rewriteForPgx moves the hosts to the query, because net/url refuses a socket's directory and some lists of hosts.

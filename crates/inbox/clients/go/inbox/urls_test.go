@@ -22,8 +22,11 @@ type urlCase struct {
 	Hosts                    [][]any
 	User, Password, Database string
 	Options                  map[string]string
+	Libraries                []string
 	Brokers                  []brokerMeaning
 }
+
+type urlCases struct{ Postgres, AMQP []urlCase }
 
 type brokerMeaning struct {
 	Host, User, Password, Vhost string
@@ -34,12 +37,19 @@ type brokerMeaning struct {
 }
 
 // sharedURLs reads the list that all libraries share.
-func sharedURLs(t *testing.T) (cases struct{ Postgres, AMQP []urlCase }) {
+func sharedURLs(t *testing.T) urlCases {
+	var cases struct {
+		urlCases
+		Tolerated urlCases
+	}
 	table, err := os.ReadFile("../../../tests/urls.json")
 	if err = cmp.Or(err, json.Unmarshal(table, &cases)); err != nil {
 		t.Fatal(err)
 	}
-	return cases
+	forGo := func(cases []urlCase) []urlCase {
+		return slices.DeleteFunc(cases, func(c urlCase) bool { return !slices.Contains(c.Libraries, "go") })
+	}
+	return urlCases{append(cases.Postgres, forGo(cases.Tolerated.Postgres)...), append(cases.AMQP, forGo(cases.Tolerated.AMQP)...)}
 }
 
 func (c urlCase) accepted(t *testing.T, err error) bool {
@@ -83,10 +93,23 @@ func TestDatabaseURLs(t *testing.T) {
 	}
 }
 
+func TestChannelBindingIsAppliedOrAsksForANewerPgx(t *testing.T) {
+	config, err := parseDatabaseURL("postgres://db?channel_binding=require", slog.New(slog.DiscardHandler))
+	if err == nil && optionsInEffect(config)["channel_binding"] != "require" {
+		t.Error("the setting is ignored")
+	} else if err != nil && !strings.Contains(err.Error(), "go get github.com/jackc/pgx/v5") {
+		t.Errorf("the error is %v", err)
+	}
+}
+
 func optionsInEffect(config *pgx.ConnConfig) map[string]string {
 	options := map[string]string{
 		"application_name": config.RuntimeParams["application_name"], "options": config.RuntimeParams["options"],
 		"connect_timeout": fmt.Sprint(config.ConnectTimeout.Seconds()),
+	}
+	// Only newer versions of pgx have these.
+	for name, field := range map[string]string{"channel_binding": "ChannelBinding", "require_auth": "RequireAuth"} {
+		options[name] = reflect.ValueOf(config.Config).FieldByName(field).String()
 	}
 	switch {
 	case config.TLSConfig == nil:
