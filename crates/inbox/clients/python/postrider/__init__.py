@@ -4,11 +4,11 @@ import warnings as _warnings
 from importlib.util import find_spec as _find_spec
 
 from ._consumer import consume
-from ._database import Database, Transaction
+from ._database.adapters import Database, Transaction
 from ._helpers import Lease, begin, cancel, cancel_timer, claim, emit, schedule
 from ._model import EarlyError, Inbox, Limits, Message, MismatchError, OnOutcome, PoisonError, RejectedError
 from ._processor import Handler, Processor
-from ._status import Status
+from ._telemetry.status import Status
 
 __all__ = [
     "Database",

@@ -12,15 +12,15 @@ from contextlib import closing, contextmanager
 from datetime import timedelta
 from functools import partial
 
-from ._broker import Queue, Subscription
-from ._database import Database
-from ._job import Job
+from ._broker.partitions import Partitions
+from ._broker.subscription import Queue, Subscription
+from ._database.adapters import Database
+from ._handling.backoff import Outage
+from ._handling.job import Job
+from ._handling.scheduler import Scheduler
 from ._model import Inbox, Limits, OnOutcome
-from ._partitions import Partitions
 from ._processor import Handler, Processor, _complete
-from ._retry import Outage
-from ._scheduler import Scheduler
-from ._status import Status
+from ._telemetry.status import Status
 
 
 def consume(

@@ -7,9 +7,10 @@ from uuid import UUID
 
 from psycopg import Connection
 
-from . import _events, _sql
-from ._database import as_psycopg, as_transaction, binding_cursor
+from ._database import sql
+from ._database.adapters import as_psycopg, as_transaction, binding_cursor
 from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
+from ._outbox import events
 
 
 def emit(
@@ -30,16 +31,16 @@ def emit(
     `aggregate_seq`. Inside a handler, `correlation_id` and `causation_id` default to the correlation id and
     the id of its message.
     """
-    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
+    statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
-    _sql.warn_outside_transaction(transaction.autocommits(), "emit")
+    sql.warn_outside_transaction(transaction.autocommits(), "emit")
     return UUID(transaction.fetch(*statement))
 
 
 def cancel(connection: Any, event_id: UUID | str) -> None:
     """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
-    statement, transaction = _events.cancel(event_id), as_transaction(connection)
-    _sql.warn_outside_transaction(transaction.autocommits(), "cancel")
+    statement, transaction = events.cancel(event_id), as_transaction(connection)
+    sql.warn_outside_transaction(transaction.autocommits(), "cancel")
     transaction.fetch(*statement)
 
 
@@ -60,19 +61,19 @@ def schedule(
     The other arguments are those of `emit`.
     """
     named = columns | {"due_at": due_at, "name": name}
-    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
+    statement = events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
     transaction = as_transaction(connection)
-    _sql.warn_outside_transaction(transaction.autocommits(), "schedule")
+    sql.warn_outside_transaction(transaction.autocommits(), "schedule")
     return UUID(transaction.fetch(*statement))
 
 
 def cancel_timer(connection: Any, aggregate_type: str, aggregate_id: str | int | UUID, name: str) -> None:
     """Cancels the pending event of a timer, if there is one, in the caller's transaction."""
     statement, transaction = (
-        _events.cancel_timer(aggregate_type, aggregate_id, name),
+        events.cancel_timer(aggregate_type, aggregate_id, name),
         as_transaction(connection),
     )
-    _sql.warn_outside_transaction(transaction.autocommits(), "cancel_timer")
+    sql.warn_outside_transaction(transaction.autocommits(), "cancel_timer")
     transaction.fetch(*statement)
 
 
@@ -82,8 +83,8 @@ def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
-    _sql.require_transaction(transaction.autocommits())
-    return _sql.should_process(transaction.fetch(*_sql.claim(_sql.claim_arguments(inbox, message))))
+    sql.require_transaction(transaction.autocommits())
+    return sql.should_process(transaction.fetch(*sql.claim(sql.claim_arguments(inbox, message))))
 
 
 @dataclass(frozen=True)
@@ -100,15 +101,15 @@ class Lease:
 
     def complete(self, connection: Connection[Any], outcome: str | None = None) -> None:
         """Records that the side effect happened."""
-        self._update(connection, _sql.COMPLETE, outcome)
+        self._update(connection, sql.COMPLETE, outcome)
 
     def fail(self, connection: Connection[Any], error: Exception) -> None:
         """Records that the side effect certainly did not happen, so that it can be tried again."""
-        self._update(connection, _sql.FAIL, describe_failure(error))
+        self._update(connection, sql.FAIL, describe_failure(error))
 
     def extend(self, connection: Connection[Any], lease: timedelta) -> None:
         """Keeps the message for `lease` from now."""
-        self._update(connection, _sql.EXTEND, lease)
+        self._update(connection, sql.EXTEND, lease)
 
     def _update(self, connection: Connection[Any], query: str, value: object) -> None:
         parameters = [self.inbox.consumer, self.message_id, self.fence, value, self.inbox.source]
@@ -120,15 +121,15 @@ def begin(
     connection: Connection[Any], inbox: Inbox | str, message: Message, lease: timedelta = timedelta(minutes=1)
 ) -> Lease:
     """Commits a lease on a message whose side effect is outside the database. Raises `MismatchError`."""
-    _sql.require_no_transaction(as_psycopg(connection))
+    sql.require_no_transaction(as_psycopg(connection))
     inbox = as_inbox(inbox)
     with connection.transaction():
-        verdict, fence = _fetch(connection, _sql.begin(inbox, message, lease))
-    _sql.should_process(verdict)
+        verdict, fence = _fetch(connection, sql.begin(inbox, message, lease))
+    sql.should_process(verdict)
     return Lease(verdict, fence, inbox, message.id)
 
 
-def _fetch(connection: Connection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
+def _fetch(connection: Connection[Any], statement: sql.Statement) -> tuple[Any, ...]:
     with binding_cursor(connection) as cursor:
         cursor.execute(*statement)
         (row,) = cursor.fetchall()

@@ -147,6 +147,9 @@ class PoisonError(RejectedError):
     reason = "poison"
 
 
+#: Part of the errors about URLs.
+ESCAPE_HINT = "percent-encode special characters in the user and the password"
+
 #: Errors that do not derive from `Exception`. The last two come from PyO3, and from gevent or eventlet.
 _ERRORS = ("CancelledError", "GeneratorExit", "PanicException", "Timeout")
 

@@ -10,17 +10,17 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from . import _drivers
-from ._database import Database, Pool, Transaction, require_database
-from ._deferrals import Deferrals
-from ._due import Retries
+from ._database import drivers
+from ._database.adapters import Database, Pool, Transaction, require_database
 from ._forks import PerProcess
-from ._job import Job
+from ._handling.deferrals import Deferrals
+from ._handling.job import Job
+from ._handling.retries import Retries
+from ._handling.runner import Park, Runner
+from ._handling.transaction import AnyHandler
 from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
-from ._runner import Park, Runner
-from ._runtime import Runtime, Work
-from ._transaction import AnyHandler
-from ._watch import Watch
+from ._watchdog.runtime import Runtime, Work
+from ._watchdog.watch import Watch
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.
 #: It neither commits nor rolls back.
@@ -183,7 +183,7 @@ class _Threads(Runtime):
 
     def interrupt(self, watch: Watch) -> bool:
         # A handler may be waiting for a connection of its own.
-        return watch.phase != "handler" and _drivers.shut_down(_drivers.awaited_by(watch.caller))
+        return watch.phase != "handler" and drivers.shut_down(drivers.awaited_by(watch.caller))
 
     def release(self) -> None:
         self._database.release()

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from . import _events, _sql
-from ._job import Job
+from ._database import errors
+from ._handling.job import Job
 from ._model import Message, Outcome, with_original_route
+from ._outbox import events
 
 RESET = """do $$ begin
     if to_regclass('postrider.outbox') is not null then
@@ -60,7 +61,7 @@ def read_events(text: str) -> list[Event]:
 
 
 def _publishable(event: Event) -> Event:
-    if problem := _events.describe_nested(event.message.headers):
+    if problem := events.describe_nested(event.message.headers):
         raise ValueError(f"event {event.id} ({event.event_type}): {problem}")
     return event
 
@@ -132,6 +133,6 @@ def outcome(job: Job, raised: list[BaseException]) -> Outcome:
         raise raised[0]
     if job.done:
         return job.verdict()
-    if result.kind == "outage" and _sql.sqlstate(result.error) in ("3F000", "42883"):
+    if result.kind == "outage" and errors.sqlstate(result.error) in ("3F000", "42883"):
         raise RuntimeError("this database has no inbox: call install() first") from result.error
     raise result.error or job.step.cause.error or result.as_rejection()

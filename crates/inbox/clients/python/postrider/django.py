@@ -10,10 +10,10 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.transaction import atomic
 
-from . import _sql, _watch
-from ._database import fetch_at_once, unexpected
+from ._database import current, errors
+from ._database.adapters import fetch_at_once, unexpected
 from ._model import asks_to_exit
-from ._retry import log
+from ._telemetry.log import log
 
 #: The process that owns the connections of an alias that the library has not used yet.
 _IMPORTED_BY = os.getpid()
@@ -62,7 +62,7 @@ def _run_hooks(hooks: list[tuple[Any, ...]]) -> None:
     """Runs one handler's `on_commit` hooks as Django does. An error does not affect other messages."""
     for _, hook, *robust in hooks:
         try:
-            with _watch.running_hooks():
+            with current.running_hooks():
                 hook()
         except BaseException as error:
             if asks_to_exit(error):
@@ -91,14 +91,14 @@ class Database:
         driver, is_standby = None, False
         try:
             with atomic(self._alias, durable=True):
-                _watch.attach(driver := connection.connection)
+                current.attach(driver := connection.connection)
                 yield Transaction(connection)
         except Error as error:
-            is_standby = _sql.is_from_standby(error)
+            is_standby = errors.is_from_standby(error)
             raise
         finally:
-            _watch.attach(None)
-            if is_standby or _watch.has_expired() or (driver is not None and driver.closed):
+            current.attach(None)
+            if is_standby or current.is_aborted() or (driver is not None and driver.closed):
                 _discard_all(connection)
             self._recycle()
 

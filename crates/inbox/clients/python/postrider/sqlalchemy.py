@@ -13,10 +13,10 @@ from sqlalchemy import Transaction as ConnectionTransaction
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
-from . import _sql, _watch
-from ._database import ATTEMPT_ENDED, unexpected
+from ._database import current, errors
+from ._database.adapters import ATTEMPT_ENDED, unexpected
 from ._model import asks_to_exit
-from ._retry import log
+from ._telemetry.log import log
 
 # The session's own commit() and rollback() then act on a savepoint.
 _JOIN: dict[str, Any] = {"join_transaction_mode": "create_savepoint"}
@@ -112,7 +112,7 @@ def _guarding_pool(engine: Engine) -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if _watch.has_expired() or _sql.is_from_standby(error):
+        if current.is_aborted() or errors.is_from_standby(error):
             # SQLAlchemy does this after a disconnect. Each connection is replaced at its next checkout.
             engine.pool._invalidate(cast(Any, None))
         raise
@@ -120,11 +120,11 @@ def _guarding_pool(engine: Engine) -> Iterator[None]:
 
 @contextmanager
 def _attached(connection: Any) -> Iterator[None]:
-    _watch.attach(connection.connection.dbapi_connection)
+    current.attach(connection.connection.dbapi_connection)
     try:
         yield
     finally:
-        _watch.attach(None)
+        current.attach(None)
 
 
 class _LentSession:
@@ -167,7 +167,7 @@ class _LentSession:
         del vars(session)["get_bind"]
         self._swap_options()
         try:
-            with _watch.running_hooks():
+            with current.running_hooks():
                 self._listeners(session)
         except BaseException as error:
             if asks_to_exit(error):

@@ -11,13 +11,14 @@ from typing import Any
 
 import psycopg
 
-from . import _testing, _urls
-from ._database import Transaction, _Borrowed, as_psycopg, as_transaction, fetch_at_once, packages_of
+from . import _testing
+from ._database import url as urls
+from ._database.adapters import Transaction, _Borrowed, as_psycopg, as_transaction, fetch_at_once, packages_of
+from ._handling.runner import Runner
 from ._model import Inbox, Limits, Message, Outcome, as_inbox
 from ._processor import Handler, _as_async, _Awaitable, _complete
-from ._runner import Runner
-from ._runtime import Runtime
 from ._testing import Event
+from ._watchdog.runtime import Runtime
 
 __all__ = ["Event", "deliver", "emitted", "install", "reset"]
 
@@ -89,7 +90,7 @@ class _Psycopg(_Borrowed):
 @contextmanager
 def _in_psycopg(source: Any) -> Iterator[Transaction]:
     if isinstance(source, str):
-        with psycopg.connect(_urls.conninfo(source)) as connection:
+        with psycopg.connect(urls.conninfo(source)) as connection:
             yield _Psycopg(connection)
     else:
         with as_psycopg(source, "a URL, a connection, a session, an engine or a Database").transaction():

@@ -29,7 +29,7 @@ import postrider.aio.sqlalchemy
 import postrider.django
 import postrider.sqlalchemy
 from postrider import Limits, Message, Processor, aio
-from postrider._job import Job
+from postrider._handling.job import Job
 
 URL = os.environ["DATABASE_URL"]
 ENGINE_URL = make_url(URL).set(drivername="postgresql+psycopg")

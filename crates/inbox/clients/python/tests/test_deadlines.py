@@ -17,13 +17,13 @@ from subjects import KINDS, Subject, for_each
 from test_adapters import URL, message, sql
 
 from postrider import Limits, Message, Processor, Transaction
-from postrider._database import Pool
+from postrider._database.adapters import Pool
 
 SQLALCHEMY = ("sqlalchemy", "asyncpg", "sqlalchemy asyncio")
 
 
-@patch.multiple("postrider._watchdog", TICK=0.1, GRACE=1, _SLOW=0.2)
-@patch("postrider._heartbeats.INTERVAL", 0.2)
+@patch.multiple("postrider._watchdog.patrol", TICK=0.1, GRACE=1, _SLOW=0.2)
+@patch("postrider._watchdog.heartbeats.INTERVAL", 0.2)
 @patch.dict(os.environ, PGSSLMODE="disable")
 class Deadlines(unittest.TestCase):
     def setUp(self) -> None:
@@ -105,7 +105,7 @@ class Deadlines(unittest.TestCase):
                 self.assertEqual(subject.process("set local statement_timeout = 0", query), "process")
                 self.assertGreater(time.monotonic() - started, 4)
 
-        with patch("postrider._watchdog.Watchdog._abort") as abort:
+        with patch("postrider._watchdog.patrol.Watchdog._abort") as abort:
             for_each(self, check)
         self.assertEqual([call for call in abort.call_args_list if not call.args[0].is_heartbeat], [])
 
@@ -142,7 +142,7 @@ class Deadlines(unittest.TestCase):
             while not (task.done() or sql(waiting, blocker.info.backend_pid)):
                 it.finish(asyncio.sleep(0.05))
             task.cancel()
-            with patch("postrider._heartbeats.TERMINATE", "select '0', %s::text"):
+            with patch("postrider._watchdog.heartbeats.TERMINATE", "select '0', %s::text"):
                 self.assertRaises(asyncio.CancelledError, it.finish, task)
             self.assertEqual(sql(waiting, blocker.info.backend_pid), 1)
 

@@ -11,10 +11,10 @@ from uuid import uuid4
 import psycopg
 
 from postrider import Limits, Message, Processor
-from postrider._job import Job, Taken
-from postrider._metrics import _COUNTERS, metrics_of
-from postrider._result import Kind, Result
-from postrider._status import SUBSCRIPTION
+from postrider._handling.job import Job, Taken
+from postrider._handling.result import Kind, Result
+from postrider._telemetry.metrics import _COUNTERS, metrics_of
+from postrider._telemetry.status import SUBSCRIPTION
 
 CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/decisions.json").read_text())
 
@@ -54,7 +54,7 @@ class Decisions(unittest.TestCase):
             before = {name: metrics._values[name] for name in _COUNTERS}
 
             runner.decide(job, result_of(case["result"], case), case.get("elapsed_ms", 0) / 1000)
-            self.assertEqual(metrics.value("connected"), int(status.ready))
+            self.assertEqual(metrics.value("connected"), int(status.reason != "database"))
             counted = [name for name in before for _ in range(metrics._values[name] - before[name])]
             observed = {
                 "step": job.step.action,

@@ -13,8 +13,9 @@ import psycopg
 from pika.data import decode_table, encode_table
 
 import postrider
-from postrider import Inbox, Message, _properties, aio, testing
-from postrider._job import Job
+from postrider import Inbox, Message, aio, testing
+from postrider._handling import properties as stored_properties
+from postrider._handling.job import Job
 
 URL = os.environ["DATABASE_URL"]
 DAY = timedelta(days=1)
@@ -250,7 +251,7 @@ class Properties(unittest.TestCase):
         encode_table(pieces, {"array": values, b"\xfe": {"nested": 1.5}})
         headers, _ = decode_table(b"".join(pieces), 0)
         sent = Message("E-1", b"\0", "placed", headers, True, "shop", b"\xff", "", priority=0, timestamp=1)
-        read = _properties.decode(sent.id, _properties.encode(sent), sent.body)
+        read = stored_properties.decode(sent.id, stored_properties.encode(sent), sent.body)
         self.assertEqual(repr(read), repr(sent))
         self.assertEqual(*([type(value) for value in it.headers["array"]] for it in (read, sent)))
 
@@ -262,9 +263,9 @@ class Properties(unittest.TestCase):
             ["text", {"base64": "/w=="}],
         ]
         stored = json.dumps({"unknown": 1, "headers": [["all", ["array", values]]]})
-        headers = _properties.decode("E-1", stored.encode(), b"").headers
+        headers = stored_properties.decode("E-1", stored.encode(), b"").headers
         self.assertEqual(headers, {"all": [200, 0.5, float("-inf"), b"\xff"]})
 
     def test_a_value_of_another_type_is_stored_as_text(self):
-        stored = json.loads(_properties.encode(Message("E-1", b"", headers={"id": (key := uuid4())})))
+        stored = json.loads(stored_properties.encode(Message("E-1", b"", headers={"id": (key := uuid4())})))
         self.assertEqual(stored["headers"], [["id", ["text", str(key)]]])

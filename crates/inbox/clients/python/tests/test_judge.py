@@ -4,8 +4,8 @@ import json
 import unittest
 from pathlib import Path
 
-from postrider._heartbeats import OBSERVE, TERMINATE
-from postrider._judge import judge, must_resign
+from postrider._watchdog.heartbeats import OBSERVE, TERMINATE
+from postrider._watchdog.judge import judge, must_resign
 
 TABLE = json.loads((Path(__file__).resolve().parents[3] / "tests/watchdog.json").read_text())
 

@@ -4,8 +4,8 @@ import math
 import random
 import unittest
 
-from postrider._acknowledgements import LONGEST_WAIT, Acknowledgements
-from postrider._partitions import Partitions
+from postrider._broker.acknowledgements import LONGEST_WAIT, Acknowledgements
+from postrider._broker.partitions import Partitions
 
 
 class Grouping(unittest.TestCase):

@@ -22,7 +22,7 @@ from prometheus_client import REGISTRY
 
 import postrider
 from postrider import Message, Processor, aio
-from postrider._job import Job
+from postrider._handling.job import Job
 
 URL = os.environ["DATABASE_URL"]
 

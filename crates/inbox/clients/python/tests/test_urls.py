@@ -9,7 +9,8 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from postrider import _urls
+from postrider._broker.url import brokers
+from postrider._database.url import conninfo
 
 CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/urls.json").read_text())
 MALFORMED = {
@@ -46,7 +47,7 @@ class Urls(unittest.TestCase):
             expected |= case.get("options", {})
             self.assertEqual({name: options.get(name) for name in expected}, expected)
 
-        self.check("postgres", _urls.conninfo, compare)
+        self.check("postgres", conninfo, compare)
 
     def test_amqp(self) -> None:
         def describe(broker: Any) -> dict[str, object]:
@@ -60,5 +61,5 @@ class Urls(unittest.TestCase):
             } | ({} if broker.heartbeat is None else {"heartbeat": broker.heartbeat})
 
         self.check(
-            "amqp", _urls.brokers, lambda it, case: self.assertEqual(list(map(describe, it)), case["brokers"])
+            "amqp", brokers, lambda it, case: self.assertEqual(list(map(describe, it)), case["brokers"])
         )

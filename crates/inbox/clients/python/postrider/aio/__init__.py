@@ -1,7 +1,7 @@
 """The API of `postrider` for asyncio. Messages, settings and errors are those of `postrider`."""
 
-from .._database import AsyncDatabase as Database
-from .._database import AsyncTransaction as Transaction
+from .._database.adapters import AsyncDatabase as Database
+from .._database.adapters import AsyncTransaction as Transaction
 from ._consumer import consume
 from ._helpers import Lease, begin, cancel, cancel_timer, claim, emit, schedule
 from ._processor import Handler, Processor

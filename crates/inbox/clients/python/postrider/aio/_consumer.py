@@ -6,14 +6,15 @@ from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 
-from .._broker import Queue, Subscription
-from .._database import AsyncDatabase
-from .._job import Job
+from .._broker.partitions import Partitions
+from .._broker.subscription import Queue, Subscription
+from .._database.adapters import AsyncDatabase
+from .._handling.backoff import Outage
+from .._handling.job import Job
+from .._handling.scheduler import Scheduler
 from .._model import Inbox, Limits, OnOutcome
-from .._partitions import Partitions
-from .._retry import Outage, log
-from .._scheduler import Scheduler
-from .._status import Status
+from .._telemetry.log import log
+from .._telemetry.status import Status
 from ._processor import Handler, Processor
 
 

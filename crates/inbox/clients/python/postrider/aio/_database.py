@@ -10,8 +10,9 @@ from psycopg import AsyncClientCursor, AsyncConnection, AsyncCursor
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from .. import _sql, _urls, _watch
-from .._database import AsyncTransaction, Lent, move_to_last_rows, packages_of, unexpected
+from .._database import current, errors, sql
+from .._database import url as urls
+from .._database.adapters import AsyncTransaction, Lent, move_to_last_rows, packages_of, unexpected
 
 
 def as_psycopg(connection: Any, expected: str = "a psycopg 3 AsyncConnection") -> Any:
@@ -65,7 +66,7 @@ class _Borrowed:
             return (await cursor.fetchall())[0][0]
 
     async def autocommits(self) -> bool:
-        return _sql.autocommits(self._connection)
+        return sql.autocommits(self._connection)
 
     def for_handler(self) -> AbstractAsyncContextManager[Any]:
         return nullcontext(self._connection)
@@ -83,11 +84,11 @@ class _Pipelined(_Borrowed):
     async def for_handler(self) -> AsyncIterator[Any]:
         lent = _LentConnection(self._connection)
         try:
-            _watch.attach(lent)
+            current.attach(lent)
             yield lent
         finally:
             lent._returned = True
-            _watch.attach(self._connection)
+            current.attach(self._connection)
 
 
 async def fetch_at_once(
@@ -95,7 +96,7 @@ async def fetch_at_once(
 ) -> Any:
     """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
     cursor: AsyncCursor[Any] = AsyncClientCursor(connection, row_factory=tuple_row)
-    if parameters and not isinstance(query, _sql.Inline):
+    if parameters and not isinstance(query, sql.Inline):
         if setup:
             await cursor.execute(";".join(setup))
         cursor = AsyncCursor(connection, row_factory=tuple_row)
@@ -109,7 +110,7 @@ class Pool:
     """Opens psycopg connections as they are needed, and keeps them."""
 
     def __init__(self, url: str) -> None:
-        self._conninfo = _urls.conninfo(url)
+        self._conninfo = urls.conninfo(url)
         self._open: set[AsyncConnection[Any]] = set()
         self._idle: list[AsyncConnection[Any]] = []
 
@@ -124,18 +125,18 @@ class Pool:
             )
             self._open.add(connection)
         try:
-            _watch.attach(connection)
+            current.attach(connection)
             yield _Pipelined(connection)
             await connection.commit()
         except Exception as error:
-            if isinstance(error, psycopg.Error) and not _sql.is_conflict(error):
+            if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
                 await connection.close()  # After a failover, the same address may lead to another server.
             else:
                 await connection.rollback()
             raise
         finally:
-            _watch.attach(None)
-            if connection.pgconn.transaction_status == TransactionStatus.IDLE and not _watch.has_expired():
+            current.attach(None)
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE and not current.is_aborted():
                 self._idle.append(connection)
             else:
                 # The idle connections have probably been lost too, and each would cost a try.

@@ -7,8 +7,9 @@ from uuid import UUID
 
 from psycopg import AsyncConnection
 
-from .. import _events, _sql
+from .._database import sql
 from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
+from .._outbox import events
 from ._database import as_psycopg, as_transaction, binding_cursor
 
 
@@ -30,16 +31,16 @@ async def emit(
     `aggregate_seq`. Inside a handler, `correlation_id` and `causation_id` default to the correlation id and
     the id of its message.
     """
-    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
+    statement = events.emit(aggregate_type, aggregate_id, event_type, payload, columns | {"due_at": due_at})
     transaction = as_transaction(connection)
-    _sql.warn_outside_transaction(await transaction.autocommits(), "emit")
+    sql.warn_outside_transaction(await transaction.autocommits(), "emit")
     return UUID(await transaction.fetch(*statement))
 
 
 async def cancel(connection: Any, event_id: UUID | str) -> None:
     """Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored."""
-    statement, transaction = _events.cancel(event_id), as_transaction(connection)
-    _sql.warn_outside_transaction(await transaction.autocommits(), "cancel")
+    statement, transaction = events.cancel(event_id), as_transaction(connection)
+    sql.warn_outside_transaction(await transaction.autocommits(), "cancel")
     await transaction.fetch(*statement)
 
 
@@ -60,9 +61,9 @@ async def schedule(
     The other arguments are those of `emit`.
     """
     named = columns | {"due_at": due_at, "name": name}
-    statement = _events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
+    statement = events.emit(aggregate_type, aggregate_id, event_type, payload, named, "schedule")
     transaction = as_transaction(connection)
-    _sql.warn_outside_transaction(await transaction.autocommits(), "schedule")
+    sql.warn_outside_transaction(await transaction.autocommits(), "schedule")
     return UUID(await transaction.fetch(*statement))
 
 
@@ -71,10 +72,10 @@ async def cancel_timer(
 ) -> None:
     """Cancels the pending event of a timer, if there is one, in the caller's transaction."""
     statement, transaction = (
-        _events.cancel_timer(aggregate_type, aggregate_id, name),
+        events.cancel_timer(aggregate_type, aggregate_id, name),
         as_transaction(connection),
     )
-    _sql.warn_outside_transaction(await transaction.autocommits(), "cancel_timer")
+    sql.warn_outside_transaction(await transaction.autocommits(), "cancel_timer")
     await transaction.fetch(*statement)
 
 
@@ -84,8 +85,8 @@ async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     Returns False if it was already handled. Raises `RejectedError` if it must not be acknowledged.
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
-    _sql.require_transaction(await transaction.autocommits())
-    return _sql.should_process(await transaction.fetch(*_sql.claim(_sql.claim_arguments(inbox, message))))
+    sql.require_transaction(await transaction.autocommits())
+    return sql.should_process(await transaction.fetch(*sql.claim(sql.claim_arguments(inbox, message))))
 
 
 @dataclass(frozen=True)
@@ -102,15 +103,15 @@ class Lease:
 
     async def complete(self, connection: AsyncConnection[Any], outcome: str | None = None) -> None:
         """Records that the side effect happened."""
-        await self._update(connection, _sql.COMPLETE, outcome)
+        await self._update(connection, sql.COMPLETE, outcome)
 
     async def fail(self, connection: AsyncConnection[Any], error: Exception) -> None:
         """Records that the side effect certainly did not happen, so that it can be tried again."""
-        await self._update(connection, _sql.FAIL, describe_failure(error))
+        await self._update(connection, sql.FAIL, describe_failure(error))
 
     async def extend(self, connection: AsyncConnection[Any], lease: timedelta) -> None:
         """Keeps the message for `lease` from now."""
-        await self._update(connection, _sql.EXTEND, lease)
+        await self._update(connection, sql.EXTEND, lease)
 
     async def _update(self, connection: AsyncConnection[Any], query: str, value: object) -> None:
         parameters = [self.inbox.consumer, self.message_id, self.fence, value, self.inbox.source]
@@ -125,15 +126,15 @@ async def begin(
     lease: timedelta = timedelta(minutes=1),
 ) -> Lease:
     """Commits a lease on a message whose side effect is outside the database. Raises `MismatchError`."""
-    _sql.require_no_transaction(as_psycopg(connection))
+    sql.require_no_transaction(as_psycopg(connection))
     inbox = as_inbox(inbox)
     async with connection.transaction():
-        verdict, fence = await _fetch(connection, _sql.begin(inbox, message, lease))
-    _sql.should_process(verdict)
+        verdict, fence = await _fetch(connection, sql.begin(inbox, message, lease))
+    sql.should_process(verdict)
     return Lease(verdict, fence, inbox, message.id)
 
 
-async def _fetch(connection: AsyncConnection[Any], statement: _sql.Statement) -> tuple[Any, ...]:
+async def _fetch(connection: AsyncConnection[Any], statement: sql.Statement) -> tuple[Any, ...]:
     async with binding_cursor(connection) as cursor:
         await cursor.execute(*statement)
         (row,) = await cursor.fetchall()

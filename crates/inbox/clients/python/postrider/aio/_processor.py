@@ -7,15 +7,15 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar
 
-from .._database import AsyncDatabase, require_database
-from .._deferrals import Deferrals
-from .._due import Retries
+from .._database.adapters import AsyncDatabase, require_database
 from .._forks import PerProcess
-from .._job import Job
+from .._handling.deferrals import Deferrals
+from .._handling.job import Job
+from .._handling.retries import Retries
+from .._handling.runner import Runner
 from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
-from .._runner import Runner
-from .._runtime import Runtime, Work
-from .._watch import Watch
+from .._watchdog.runtime import Runtime, Work
+from .._watchdog.watch import Watch
 from ._database import Pool
 
 #: Writes through its second argument, which is a psycopg connection unless a `Database` supplies another.

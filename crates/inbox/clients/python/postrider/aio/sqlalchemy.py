@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from .. import sqlalchemy as blocking
-from .._database import unexpected
+from .._database.adapters import unexpected
 
 
 class Transaction:

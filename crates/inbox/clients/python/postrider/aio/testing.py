@@ -11,12 +11,13 @@ from typing import Any
 
 from psycopg import AsyncConnection
 
-from .. import _testing, _urls
-from .._database import AsyncTransaction, packages_of
+from .. import _testing
+from .._database import url as urls
+from .._database.adapters import AsyncTransaction, packages_of
+from .._handling.runner import Runner
 from .._model import Inbox, Limits, Message, Outcome, as_inbox
-from .._runner import Runner
-from .._runtime import Runtime
 from .._testing import Event
+from .._watchdog.runtime import Runtime
 from ._database import _Borrowed, as_psycopg, fetch_at_once
 from ._processor import Handler
 
@@ -86,7 +87,7 @@ class _Psycopg(_Borrowed):
 @asynccontextmanager
 async def _in_psycopg(source: Any) -> AsyncIterator[AsyncTransaction]:
     if isinstance(source, str):
-        async with await AsyncConnection.connect(_urls.conninfo(source)) as connection:
+        async with await AsyncConnection.connect(urls.conninfo(source)) as connection:
             yield _Psycopg(connection)
     else:
         expected = "a URL, an asynchronous connection, session or engine, or a Database"

@@ -1,0 +1,1 @@
+"""Receiving, acknowledging and parking messages."""

@@ -1,0 +1,251 @@
+"""The RabbitMQ side of the consumer loops: receiving, acknowledging and parking."""
+
+import copy
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pika
+from pika.data import encode_value
+from pika.exceptions import AMQPError, ChannelClosedByBroker, UnroutableError
+from pika.spec import NOT_FOUND, PRECONDITION_FAILED, Basic, BasicProperties
+
+from .._handling import properties as stored_properties
+from .._handling.job import Job
+from .._model import Message, describe, with_original_route
+from .._telemetry.log import log
+from .._telemetry.status import SUBSCRIPTION, Status
+from .acknowledgements import LONGEST_WAIT, Acknowledgements
+from .partitions import Partitions
+from .url import brokers
+
+#: One year in milliseconds.
+_NO_TIMEOUT = 365 * 24 * 3600 * 1000
+#: The seconds for subscribing or parking. A queue without a quorum can be silent while heartbeats continue.
+_DEADLINE = 35
+
+
+@dataclass(frozen=True)
+class Delivery:
+    method: Basic.Deliver
+    properties: BasicProperties
+
+
+class Queue:
+    """A queue and its parking queue."""
+
+    def __init__(self, urls: str | Sequence[str], name: str, prefetch: int, partitions: Partitions) -> None:
+        self._brokers = brokers(urls)
+        if not name or not 1 <= prefetch <= 65535:
+            raise ValueError("queue must not be empty, and prefetch must be between 1 and 65535")
+        self.name = name
+        self.partitions = partitions
+        #: That of each subscription.
+        self.prefetch = partitions.share_of(prefetch)
+        for parameters in self._brokers:
+            if parameters.heartbeat is None:
+                # pika then detects a silent broker within 22 seconds.
+                parameters.heartbeat = 6
+            if parameters.blocked_connection_timeout is None:
+                parameters.blocked_connection_timeout = 60
+
+    def connect(self) -> pika.BlockingConnection:
+        """Tries each broker, beginning with the one that worked last."""
+        brokers = self._brokers
+        for index, parameters in enumerate(brokers[:-1]):
+            try:
+                return pika.BlockingConnection(parameters)
+            except Exception as error:
+                log.warning("cannot connect to %s, trying the next broker: %r", parameters.host, error)
+                self._brokers = brokers[index + 1 :] + brokers[: index + 1]
+        return pika.BlockingConnection(brokers[-1])
+
+    def park(self, job: Job, consumer: str) -> None:
+        """Publishes a copy to the parking queue and waits for the confirm.
+
+        It uses a separate connection, so that a refused publish does not requeue the original.
+        """
+        delivery, message, rejection = job.delivery, job.message, job.step.cause.as_rejection()
+        headers = _encodable(delivery.properties.headers or {}) | {
+            "inbox_parked_reason": job.step.reason,
+            "inbox_parked_error": describe(rejection)[:1000],
+            "inbox_parked_attempts": rejection.attempts,
+            "inbox_parked_first_failure": rejection.first_failed_at,
+            "inbox_parked_consumer": consumer,
+            "inbox_parked_queue": self.name,
+            "inbox_parked_exchange": message.exchange,
+            "inbox_parked_routing_key": message.routing_key,
+        }
+        # The copy must not be routed elsewhere, expire, or be refused for naming another user.
+        headers.pop("CC", None)
+        properties = copy.copy(delivery.properties)
+        properties.headers, properties.expiration, properties.user_id = headers, None, None
+        properties.delivery_mode = 2
+        parking = f"{self.name}.parked"
+        with self.connect() as connection:
+            _start_deadline(connection)
+            channel = connection.channel()
+            channel.confirm_delivery()
+            try:
+                channel.basic_publish("", parking, message.body, properties, mandatory=True)
+            except UnroutableError:
+                raise LookupError(f"queue {parking} is missing: run `postrider queue declare`") from None
+
+
+class Subscription:
+    """Consumes on a background thread, so that heartbeats continue while a handler runs.
+
+    The thread passes each delivery to `receive`, and finally the error that ended the subscription. It calls
+    `check` several times a second, which can end the subscription by raising.
+    """
+
+    def __init__(
+        self,
+        queue: Queue,
+        spare: int,
+        receive: Callable[[Job | Exception], object],
+        status: Status,
+        check: Callable[[], None],
+    ) -> None:
+        self._check = check
+        self._acknowledgements = Acknowledgements(queue.prefetch, spare)
+        self._lock = threading.Lock()
+        self._queue = queue
+        self._status = status
+        self._receive = receive
+        self._closing = threading.Event()
+        self._channel: Any = None
+        self._thread = threading.Thread(target=self._run, name="postrider-amqp", daemon=True)
+        self._thread.start()
+
+    def acknowledge(self, jobs: list[Job]) -> None:
+        """Thread-safe. If the connection has been lost, RabbitMQ delivers the messages again."""
+        now = time.monotonic()
+        with self._lock:
+            for job in jobs:
+                self._acknowledgements.settle(job.delivery.method.delivery_tag, now)
+        # If the next handler ended the process, these would be set aside twice or use up another delivery.
+        is_urgent = any(job.message.redelivered or job.result.kind in ("parked", "stopped") for job in jobs)
+        if is_urgent or self._acknowledgements.due <= now:
+            self.flush()
+
+    def flush(self) -> None:
+        """Sends the acknowledgements that are waiting for others. Thread-safe."""
+        if self._acknowledgements.due < math.inf:
+            with suppress(AMQPError):
+                self._channel.connection.add_callback_threadsafe(self._send)
+
+    def _send(self) -> None:
+        with self._lock:
+            frames = self._acknowledgements.take()
+        # The blocking channel would write each frame by itself. Its last call writes them all.
+        for frame in frames[:-1]:
+            self._channel._impl.basic_ack(*frame)
+        if frames:
+            self._channel.basic_ack(*frames[-1])
+
+    def close(self) -> None:
+        self._closing.set()
+        self._thread.join(5)
+
+    def _run(self) -> None:
+        try:
+            # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
+            # consumer, which then overtakes the others.
+            arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else {}
+            if not self._connect_and_consume(arguments):
+                self._connect_and_consume({})
+        except Exception as error:
+            if not self._closing.is_set():
+                self._status._set(SUBSCRIPTION, "broker", describe(error))
+                self._receive(error)
+
+    def _connect_and_consume(self, arguments: dict[str, Any]) -> bool:
+        connection = self._queue.connect()
+        try:
+            return self._consume(connection, arguments)
+        finally:
+            _disconnect(connection)
+
+    def _consume(self, connection: pika.BlockingConnection, arguments: dict[str, Any]) -> bool:
+        """Returns false if the broker refuses the arguments, as RabbitMQ 4.3 does for a classic queue."""
+
+        def on_message(_: object, method: Any, properties: BasicProperties, body: bytes) -> None:
+            message = Message(
+                _text(properties.message_id),
+                body,
+                _text(properties.type),
+                dict[Any, Any](properties.headers or {}),
+                method.redelivered,
+                method.exchange,
+                method.routing_key,
+                **{name: getattr(properties, name) for name in stored_properties.OPTIONAL},
+            )
+            with self._lock:
+                self._acknowledgements.deliver(method.delivery_tag, method.consumer_tag)
+            self._receive(Job(with_original_route(message), Delivery(method, properties)))
+
+        deadline, partitions = _start_deadline(connection), self._queue.partitions
+        partitions.check(connection)
+        self._channel = channel = connection.channel()
+        channel.basic_qos(prefetch_count=self._queue.prefetch)
+        try:
+            for name, priority in partitions.subscriptions.items():
+                channel.basic_consume(name, on_message, arguments=arguments | priority)
+        except ChannelClosedByBroker as error:
+            if arguments and error.reply_code == PRECONDITION_FAILED:
+                return False
+            if error.reply_code == NOT_FOUND:
+                partitions.explain_missing(connection)
+            raise
+        connection._impl.ioloop.remove_timeout(deadline)
+        self._status._clear(SUBSCRIPTION)
+        while not self._closing.is_set():
+            if (remaining := self._acknowledgements.due - time.monotonic()) <= 0:
+                self._send()
+            connection.process_data_events(time_limit=max(0, min(remaining, LONGEST_WAIT)))
+            if not channel.is_open or len(channel.consumer_tags) < len(partitions.subscriptions):
+                raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
+            self._check()
+        self._send()
+        # The answer shows that the broker has read the acknowledgements before the connection is dropped.
+        _start_deadline(connection, 2)
+        channel.basic_qos(prefetch_count=self._queue.prefetch)
+        return True
+
+
+def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:
+    """Drops the connection unless the returned timer is removed in time."""
+    inner = connection._impl
+    error = AMQPError(f"RabbitMQ has not answered within {seconds} seconds")
+    return inner.ioloop.call_later(seconds, lambda: inner._terminate_stream(error))
+
+
+def _disconnect(connection: pika.BlockingConnection) -> None:
+    """Drops the connection. pika's close() first cancels the consumer, which can reorder a quorum queue."""
+    if connection.is_open:
+        with suppress(AMQPError):
+            connection._impl._terminate_stream(AMQPError("the consumer has stopped"))
+            connection.sleep(1)  # Raises as soon as the socket is closed.
+
+
+def _text(value: object) -> str:
+    """pika returns None for a missing property, and bytes for one that is not UTF-8."""
+    return value if isinstance(value, str) else ""
+
+
+def _encodable(value: Any) -> Any:
+    """Turns floats into text if the installed pika can decode but not encode them."""
+    if isinstance(value, dict):
+        return {name: _encodable(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_encodable(item) for item in value]
+    try:
+        encode_value([], value)
+    except AMQPError:
+        return str(value)
+    return value

@@ -1,0 +1,1 @@
+"""The library's SQL, and the ways to reach a driver or an ORM."""

@@ -1,0 +1,239 @@
+"""The interface through which the library reaches a driver or an ORM, and its implementation for psycopg."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from importlib import import_module
+from typing import Any, Protocol, runtime_checkable
+
+import psycopg
+from psycopg import AsyncConnection, ClientCursor, Connection, Cursor
+from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
+
+from . import current, errors, sql
+from . import url as urls
+
+
+@runtime_checkable
+class Transaction(Protocol):
+    """An open transaction in which the library runs its SQL."""
+
+    def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        """Runs `setup` and then `query`, which has %s placeholders. Returns its first value, if any."""
+
+    def autocommits(self) -> bool:
+        """Whether each statement commits at once, so that this is not really a transaction."""
+
+    def for_handler(self) -> AbstractContextManager[Any]:
+        """Surrounds one call of a handler, and yields its second argument."""
+
+
+class Database(Protocol):
+    """Opens transactions. Several threads use it at once."""
+
+    def transaction(self) -> AbstractContextManager[Transaction]:
+        """Commits at the end of the block, or rolls back after an exception."""
+
+    def release(self) -> None:
+        """Closes a connection that belongs to the current thread, which is about to end."""
+
+
+@runtime_checkable
+class AsyncTransaction(Protocol):
+    """The asynchronous form of `postrider.Transaction`."""
+
+    async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any: ...
+    async def autocommits(self) -> bool: ...
+    def for_handler(self) -> AbstractAsyncContextManager[Any]: ...
+
+
+class AsyncDatabase(Protocol):
+    """The asynchronous form of `postrider.Database`."""
+
+    def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]: ...
+
+
+def packages_of(value: object) -> set[str]:
+    """The packages that define a value's class and its bases. This recognises an ORM without importing it."""
+    return {base.__module__.partition(".")[0] for base in type(value).__mro__}
+
+
+def unexpected(expected: str, value: object) -> TypeError:
+    return TypeError(f"expected {expected}, got {type(value).__module__}.{type(value).__qualname__}")
+
+
+def require_database(database: object, expected: str) -> None:
+    """Catches an engine or a connection that was passed in place of its adapter."""
+    if not callable(getattr(database, "transaction", None)) or hasattr(database, "cursor"):
+        raise unexpected(expected, database)
+
+
+def as_psycopg(connection: Any, expected: str = "a psycopg 3 Connection") -> Any:
+    """Accepts a blocking psycopg connection, or a proxy for one."""
+    if isinstance(connection, AsyncConnection):
+        raise unexpected(f"{expected} (use postrider.aio with asyncio)", connection)
+    if not hasattr(connection, "pgconn") or not hasattr(connection, "cursor"):
+        raise unexpected(expected, connection)
+    return connection
+
+
+def as_transaction(connection: Any) -> Transaction:
+    if isinstance(connection, Transaction):
+        return connection
+    for orm in packages_of(connection) & {"django", "sqlalchemy"}:
+        transaction: Transaction = import_module(f"postrider.{orm}").Transaction(connection)
+        return transaction
+    expected = "a psycopg 3 Connection, a Django connection, or an SQLAlchemy Session or Connection"
+    return _Borrowed(as_psycopg(connection, expected))
+
+
+#: What a handler's leftover thread or task is told.
+ATTEMPT_ENDED = "the transaction has ended: the handler has returned, so its connection can no longer be used"
+
+
+class Lent:
+    """A second object for an open psycopg connection, which stops working when its handler has returned.
+
+    Otherwise a thread or task that outlives the handler would write outside the transaction, or in that of
+    another message. psycopg does all I/O of a connection and its cursors in `wait`.
+    """
+
+    def __init__(self, connection: object) -> None:
+        vars(self).update(vars(connection))
+        self._returned = False
+        self._process = os.getpid()
+
+    def __del__(self, *_: object, **__: object) -> None:
+        """The connection stays open, so psycopg's warning about that does not apply."""
+
+    def wait(self, *arguments: Any, **options: Any) -> Any:
+        if self._returned:
+            raise psycopg.InterfaceError(ATTEMPT_ENDED)
+        if self._process != os.getpid():
+            raise psycopg.InterfaceError("a forked process cannot use the handler's connection: open another")
+        return super().wait(*arguments, **options)  # type: ignore[misc]
+
+
+class _LentConnection(Lent, Connection[Any]):
+    def close(self) -> None:
+        if not self._returned:
+            super().close()
+
+
+def binding_cursor(connection: Connection[Any]) -> Cursor[Any]:
+    """The connection's usual cursor, unless that would write the parameters into the statement."""
+    cursor = connection.cursor(row_factory=tuple_row)
+    return Cursor(connection, row_factory=tuple_row) if isinstance(cursor, ClientCursor) else cursor
+
+
+class _Borrowed:
+    """The caller's own psycopg connection."""
+
+    def __init__(self, connection: Connection[Any]) -> None:
+        self._connection = connection
+
+    def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        with binding_cursor(self._connection) as cursor:
+            return cursor.execute(query, parameters).fetchall()[0][0]
+
+    def autocommits(self) -> bool:
+        return sql.autocommits(self._connection)
+
+    def for_handler(self) -> AbstractContextManager[Any]:
+        return nullcontext(self._connection)
+
+
+class _Pipelined(_Borrowed):
+    """Sends BEGIN in the same round trip as the setup."""
+
+    _accepts_commit = True
+
+    def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        return fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
+
+    @contextmanager
+    def for_handler(self) -> Iterator[Any]:
+        lent = _LentConnection(self._connection)
+        try:
+            yield lent
+        finally:
+            lent._returned = True
+
+
+def fetch_at_once(
+    connection: Connection[Any], query: str, parameters: Sequence[object], setup: Sequence[str]
+) -> Any:
+    """Like `Transaction.fetch`. Only a query with bound parameters needs a round trip of its own."""
+    cursor: Cursor[Any] = ClientCursor(connection, row_factory=tuple_row)
+    if parameters and not isinstance(query, sql.Inline):
+        if setup:
+            cursor.execute(";".join(setup))
+        cursor = Cursor(connection, row_factory=tuple_row).execute(query, parameters, prepare=False)
+    else:
+        cursor.execute(";".join((*setup, query)), parameters or None)
+    return cursor.fetchall()[0][0] if move_to_last_rows(cursor) else None
+
+
+def move_to_last_rows(cursor: Any) -> bool:
+    """Selects the result of the last statement, and returns whether that has rows."""
+    while cursor.nextset():
+        pass
+    return bool(cursor.pgresult.ntuples)
+
+
+class Pool:
+    """Opens psycopg connections as they are needed, and keeps them."""
+
+    def __init__(self, url: str) -> None:
+        self._conninfo = urls.conninfo(url)
+        self._open: set[Connection[Any]] = set()
+        self._idle: list[Connection[Any]] = []
+
+    @contextmanager
+    def transaction(self) -> Iterator[Transaction]:
+        try:
+            connection = self._idle.pop()
+        except IndexError:
+            # Prepared statements do not survive a transaction pooler.
+            connection = Connection.connect(self._conninfo, autocommit=True, prepare_threshold=None)
+            self._open.add(connection)
+        try:
+            current.attach(connection)
+            yield _Pipelined(connection)
+            connection.commit()
+        except Exception as error:
+            if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
+                connection.close()  # After a failover, the same address may lead to another server.
+            else:
+                connection.rollback()
+            raise
+        finally:
+            current.attach(None)
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE and not current.is_aborted():
+                self._idle.append(connection)
+            else:
+                self._open.discard(connection)
+                connection.close()
+                # The idle connections have probably been lost too, and each would cost a try.
+                self._close_idle()
+
+    def release(self) -> None:
+        pass
+
+    def _close_idle(self) -> None:
+        with suppress(IndexError):
+            while connection := self._idle.pop():
+                self._open.discard(connection)
+                connection.close()
+
+    def close(self) -> None:
+        connections, self._open, self._idle = self._open, set(), []
+        for connection in list(connections):
+            connection.close()

@@ -1,0 +1,41 @@
+"""Lets an adapter tell the watchdog about the transaction that it is running."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Protocol
+
+
+class Watched(Protocol):
+    driver: Any
+    is_aborted: bool
+
+    def enter_hooks(self) -> None: ...
+    def leave_hooks(self) -> None: ...
+
+
+# The adapters reach the watch through the context, because the public protocols have no place for it.
+watched: ContextVar[Watched | None] = ContextVar("postrider_watch", default=None)
+
+
+def attach(driver: object) -> None:
+    """Names the connection of the current transaction. Pass None before it goes back to a pool."""
+    if watch := watched.get():
+        watch.driver = driver
+
+
+def is_aborted() -> bool:
+    watch = watched.get()
+    return watch is not None and watch.is_aborted
+
+
+@contextmanager
+def running_hooks() -> Iterator[None]:
+    """Surrounds the application's code that runs after a commit, which has no time limit."""
+    if watch := watched.get():
+        watch.enter_hooks()
+    try:
+        yield
+    finally:
+        if watch:
+            watch.leave_hooks()

@@ -1,0 +1,234 @@
+"""The statements and checks that the blocking and the asyncio API share."""
+
+import hashlib
+import json
+import math
+import warnings
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from psycopg import AsyncConnection, Connection
+from psycopg.pq import TransactionStatus
+
+from .._model import NOT_TEXT, EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, is_text
+
+Statement = tuple[str, Sequence[object]]
+
+
+class Inline(str):
+    """A query whose parameters may be written into its text, so that it shares a round trip with its setup.
+
+    Logs and traces record the text of statements. The parameters must therefore be names and numbers only,
+    and never a body, a header or the text of an error. All other queries have their parameters bound.
+    """
+
+
+# A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+# library's transaction, so they also reveal that a handler has replaced it.
+GUARD = [
+    "declare postrider_guard cursor with hold"
+    " for select current_setting('postrider: a handler must not commit')",
+    "savepoint postrider_guard",
+]
+CHECK_GUARD = "move 0 in postrider_guard"
+RELEASE_GUARD = "close postrider_guard"
+RELEASE_GUARD_AND_COMMIT = "close postrider_guard; commit"
+EXAMINE = "rollback to savepoint postrider_guard"
+
+#: A claim that selects from this is allowed at every isolation level.
+ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
+
+#: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
+CLAIM_NEXT = "fetch postrider_claims"
+
+_START = "concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
+
+COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
+FAIL = "select postrider.inbox_fail(%s, %s, %s, %s, source => %s)"
+EXTEND = "select postrider.inbox_extend(%s, %s, %s, %s, source => %s)"
+
+
+def setup(
+    limits: Limits, process: int, read_committed: bool, idle_timeout: int = 0, lock_timeout: int = 0
+) -> list[str]:
+    """Overrides the role's defaults, locally so that a pooler can be used, and names the transaction."""
+    return [
+        f"set transaction {'isolation level read committed ' if read_committed else ''}read write",
+        f"select set_config('statement_timeout', '{_timeout(limits)}', true),"
+        f" set_config('lock_timeout', '{lock_timeout * 1000}', true),"
+        f" set_config('idle_in_transaction_session_timeout', '{idle_timeout * 1000}', true),"
+        f" pg_advisory_xact_lock_shared(1886352244, {process})::text",
+    ]
+
+
+def guard_call(limits: Limits, process: int) -> str:
+    """A source for `claim` that stands in for `setup` and `GUARD`, except for the savepoint."""
+    return f"postrider.inbox_guard({process}, {_timeout(limits)})"
+
+
+def take_turn(inbox: Inbox) -> str:
+    """Waits for the other batches of this consumer that have taken this lock, in any process."""
+    return f"select pg_advisory_xact_lock(1886352245, hashtext('{inbox.consumer.encode().hex()}'))::text"
+
+
+class Claim(NamedTuple):
+    """The first seven fields are the parameters of `inbox_claim`."""
+
+    consumer: str
+    message_id: str
+    source: str
+    aggregate: str | None
+    seq: int | None
+    start_at_one: bool
+    digest: str
+    #: Whether the consumer defers messages.
+    in_order: bool
+    #: The number of the deferred message that is being retried.
+    taken: int | None = None
+
+
+def claim_arguments(inbox: Inbox, message: Message, in_order: bool = False) -> Claim:
+    """Raises `PoisonError` if the message cannot be claimed."""
+    aggregate, seq = sequence(inbox, message)
+    if in_order and seq is None:
+        aggregate = aggregate_text(message)
+    digest = hashlib.sha256(message.body).hexdigest()
+    message_id = _valid_id(message)
+    return Claim(
+        inbox.consumer, message_id, inbox.source, aggregate, seq, inbox.start_at_one, digest, in_order
+    )
+
+
+def claim(arguments: Claim, source: str = ANY_ISOLATION) -> Statement:
+    """Claims a message and returns the verdict. `source` prepares the transaction for that."""
+    taken = [] if arguments.taken is None else [arguments.taken]
+    placeholders = "%s, %s, %s, null, %s, %s, %s, decode(%s, 'hex')" + ", %s" * len(taken)
+    query = f"select {_claim_function(arguments)}({placeholders}) from {source}"
+    return Inline(query), [*arguments[:7], *taken]
+
+
+def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
+    """Prepares claims. Each is made only when `CLAIM_NEXT` fetches it."""
+    rows = [
+        {"id": it.message_id, "aggregate": it.aggregate, "seq": it.seq, "hash": it.digest} for it in claims
+    ]
+    return (
+        "declare postrider_claims no scroll cursor for"
+        f" select {_claim_function(claims[0])}(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
+        " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)",
+        [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
+    )
+
+
+def _claim_function(arguments: Claim) -> str:
+    return "postrider.inbox_claim_in_order" if arguments.in_order else "postrider.inbox_claim"
+
+
+def begin(inbox: Inbox, message: Message, lease: timedelta) -> Statement:
+    return (
+        "select verdict, fence from postrider.inbox_begin(%s, %s, source => %s, content_sha256 => %s,"
+        " lease => %s)",
+        [inbox.consumer, _valid_id(message), inbox.source, hashlib.sha256(message.body).digest(), lease],
+    )
+
+
+def record_failure(inbox: Inbox, message: Message, error: str) -> Statement:
+    return (
+        "select attempts || ' ' || extract(epoch from first_failed_at)::bigint"
+        " from postrider.inbox_record_failure(%s, %s, %s, source => %s)",
+        [inbox.consumer, message.id, error, inbox.source],
+    )
+
+
+def start_attempt(inbox: Inbox, message: Message, limits: Limits, alone: bool) -> Statement:
+    return (
+        Inline(f"select {_START} from postrider.inbox_start_attempt(%s, %s, %s, %s, source => %s)"),
+        [inbox.consumer, message.id, int(min(limits.attempts, 2**31 - 1)), alone, inbox.source],
+    )
+
+
+def start_in_order(arguments: Claim, alone: bool) -> Statement:
+    return (
+        Inline(f"select {_START} from postrider.inbox_start_in_order(%s, %s, %s, %s, %s)"),
+        [arguments.consumer, arguments.message_id, arguments.aggregate, alone, arguments.source],
+    )
+
+
+def set_baseline(inbox: Inbox, message_id: str | None, aggregate: str | None, seq: int) -> Statement:
+    parameters = [inbox.consumer, message_id, aggregate, seq, inbox.source]
+    return "select postrider.inbox_set_baseline(%s, %s, %s, %s, %s)::text", parameters
+
+
+def cancel_attempt(inbox: Inbox, message: Message) -> Statement:
+    return "select postrider.inbox_cancel_attempt(%s, %s, %s)::text", [
+        inbox.consumer,
+        message.id,
+        inbox.source,
+    ]
+
+
+def should_process(verdict: str) -> bool:
+    """Raises for the verdicts after which a message must not be acknowledged."""
+    if verdict == "mismatch":
+        raise MismatchError("a message with this id and a different body was already handled")
+    if verdict == "early":
+        raise EarlyError("earlier messages of this aggregate are missing")
+    return verdict == "process"
+
+
+def autocommits(connection: Connection[Any] | AsyncConnection[Any]) -> bool:
+    return connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE
+
+
+def require_transaction(autocommits: bool) -> None:
+    if autocommits:
+        raise RuntimeError("a claim must commit with the handler's work: call it in a transaction")
+
+
+def warn_outside_transaction(autocommits: bool, function: str) -> None:
+    if autocommits:
+        text = f"{function} was called outside a transaction, so it commits even if your other writes do not"
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
+
+
+def require_no_transaction(connection: Connection[Any] | AsyncConnection[Any]) -> None:
+    if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+        raise RuntimeError("a lease must be committed before the side effect: end the open transaction first")
+
+
+def _timeout(limits: Limits) -> int:
+    return math.ceil(limits.statement_timeout * 1000)
+
+
+def _valid_id(message: Message) -> str:
+    if not message.id or not is_text(message.id):
+        raise PoisonError("the message id is missing or is not valid text")
+    return message.id
+
+
+def sequence(inbox: Inbox, message: Message) -> tuple[str | None, int | None]:
+    """The aggregate and the number, if the inbox checks them. Raises `PoisonError` if they are unusable."""
+    seq = message.headers.get("aggregate_seq") if inbox.check_sequence else None
+    if seq is None or (aggregate := _aggregate(message)) is None:
+        return None, None
+    if not isinstance(seq, int) or isinstance(seq, bool) or abs(seq) >= 2**63:
+        raise PoisonError("the aggregate_seq header is not a 64-bit integer")
+    if not is_text(aggregate):
+        raise PoisonError("the aggregate is not valid text")
+    return aggregate, int(seq)
+
+
+def aggregate_text(message: Message) -> str | None:
+    """The aggregate's name, with U+FFFD in place of characters that cannot be stored."""
+    aggregate = _aggregate(message)
+    return aggregate and NOT_TEXT.sub("\ufffd", aggregate)
+
+
+def _aggregate(message: Message) -> str | None:
+    kind, key = message.headers.get("aggregate_type"), message.headers.get("aggregate_id")
+    if kind is None or key is None:
+        return None
+    # Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
+    escaped = str(kind).replace("\\", "\\\\").replace("/", "\\/")
+    return f"{escaped}/{int(key) if isinstance(key, int) else key}"

@@ -1,0 +1,1 @@
+"""Takes a message through its attempts until it may be acknowledged. Start with `policy`."""

@@ -1,0 +1,218 @@
+"""Runs handlers in an inbox transaction, and says how that has ended for each message."""
+
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from uuid import uuid4
+
+from .._database import errors, sql
+from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe
+from .._telemetry.log import log
+from .._watchdog.calls import LOCK_WAIT, Calls
+from .._watchdog.runtime import Runtime
+from .._watchdog.watch import CrowdedError, DeadlineError, Watch
+from .job import Job
+from .reporter import Reporter
+from .result import Result
+from .store import Store
+from .transaction import AnyHandler, Record, RollbackError, handle_all
+
+#: For how many seconds batches take turns after one of them had a conflict.
+_TURNS = 30
+#: The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+_INTERFERENCE = ("55P03", "57014", "42P07")
+
+_READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
+
+_CONTENDED = "another transaction holds this message or its aggregate"
+
+
+class _BehindDeferredError(Exception):
+    """The verdict `defer`: the message's aggregate has deferred messages."""
+
+
+class Attempt:
+    """Safe for concurrent use, as long as each job has one caller at a time."""
+
+    def __init__(
+        self, inbox: Inbox, calls: Calls, store: Store, reporter: Reporter, runtime: Runtime
+    ) -> None:
+        self._inbox = inbox
+        self._calls = calls
+        self._store = store
+        self._reporter = reporter
+        self._runtime = runtime
+        self._turns_until = 0.0
+        #: Whether other handlers may be running in this process. Retries run beside even a single worker.
+        self.concurrent = store.in_order
+
+    async def check(self, limits: Limits | None = None) -> None:
+        """Raises unless the database accepts a claim. The trial claim is rolled back."""
+
+        async def roll_back(_: Watch) -> None:
+            raise RollbackError
+
+        job = Job(Message(str(uuid4()), b""))
+        await self._transact(job, self._claim_of(job), Record(), roll_back, limits=limits)
+
+    async def run(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+        """Returns the results of the jobs that were committed, or that of the one that has failed.
+
+        A job has no result if it was not reached, or was rolled back for a shutdown or for another job.
+        """
+        first, started = jobs[0], time.monotonic()
+        for job in jobs:
+            with suppress(PoisonError):
+                job.sequence = job.sequence or sql.sequence(self._inbox, job.message)
+        try:
+            results = await self._handle(jobs, handler)
+        except Exception as error:
+            is_contended = errors.is_timeout(error) and await self._accepts_other_messages()
+            results = [(first, Result("contended", _CONTENDED) if is_contended else _before_handler(error))]
+        if len(jobs) > 1 and results and results[0][1].kind == "conflict":
+            self._split(results[0][1].text, is_conflict=True)
+        try:
+            if results and results[0][1].kind in ("stale", "early", "mismatch", "invalid", "contended"):
+                await self._store.cancel_note(first)
+        except Exception as error:
+            results = [(first, _unavailable(error))]
+        seconds = (time.monotonic() - started) / sum(job.tried for job in jobs)
+        for job in jobs:
+            job.seconds = seconds
+        return results
+
+    async def _accepts_other_messages(self) -> bool:
+        """Tells a lock on one message from a locked table or an overloaded server."""
+        try:
+            await self.check(Limits(statement_timeout=LOCK_WAIT))
+        except Exception:
+            return False
+        return True
+
+    async def _handle(self, jobs: list[Job], handler: AnyHandler) -> list[tuple[Job, Result]]:
+        """Claims, handles and commits. Raises if it has not reached a handler."""
+        first, record, is_stopping = jobs[0], Record(), self._runtime.is_stopping
+        claim = self._claim_of(first)
+        if first.message.redelivered and not (first.noted or first.taken):
+            alone = first.alone or not self.concurrent
+            if refusal := await self._store.note_start(first, claim, alone):
+                return [(first, refusal)]
+
+        async def work(watch: Watch) -> None:
+            if self.concurrent and is_stopping():
+                raise RollbackError  # This worker has been waiting for a connection or a lock.
+            await handle_all(
+                watch, self._inbox, jobs, handler, record, is_stopping, self._reporter, claim.in_order
+            )
+
+        take_turn = len(jobs) > 1 and time.monotonic() < self._turns_until
+        try:
+            if await self._transact(first, claim, record, work, take_turn):
+                return record.claimed
+        except Exception as error:
+            if isinstance(error, DeadlineError) and not record.was_ended:
+                raise
+            if record.failure is None:
+                match record.suspect:
+                    case "database":
+                        raise
+                    case "batch":
+                        self._split(describe(error), errors.is_conflict(error))
+                    case "handler":
+                        record.fail(first, error, "lost" if errors.is_connection_error(error) else "open")
+        # A handler can give up because the loop is stopping.
+        if record.failure is None or (is_stopping() and not record.was_ended):
+            return []
+        job, result = record.failure
+        if job is not first and result.kind == "failed" and errors.sqlstate(result.error) in _INTERFERENCE:
+            self._split(result.text, is_conflict=False)
+            return []
+        return [record.failure]
+
+    def _claim_of(self, job: Job) -> sql.Claim:
+        claim = sql.claim_arguments(self._inbox, job.message, self._store.in_order)
+        if not (taken := job.taken):
+            return claim
+        if taken.defect:
+            raise PoisonError(taken.defect)
+        # The database has refused this number before, and has stored the message without it.
+        if claim.seq is not None and (claim.seq < 1 or len((claim.aggregate or "").encode()) > 1000):
+            raise PoisonError("aggregate_seq must be at least 1, and its aggregate at most 1000 bytes long")
+        return claim._replace(
+            source=taken.source, aggregate=taken.aggregate, seq=taken.seq, taken=taken.number
+        )
+
+    async def _transact(
+        self,
+        job: Job,
+        arguments: sql.Claim,
+        record: Record,
+        work: Callable[[Watch], Awaitable[None]],
+        take_turn: bool = False,
+        limits: Limits | None = None,
+    ) -> bool:
+        """Claims a message in a new transaction and calls `work`. Returns whether it committed."""
+        calls, fallbacks = self._calls, self._calls.fallbacks
+        read_committed, limits = fallbacks.read_committed, limits or calls.limits
+        try:
+            async with calls.watchdog.transaction() as watch:
+                # Such a driver needs a round trip for each statement of the setup.
+                record.one_call = getattr(watch.transaction, "_single_statements", False) and not (
+                    fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
+                )
+                if record.one_call:
+                    source, setup = sql.guard_call(limits, watch.number), []
+                else:
+                    turn = [sql.take_turn(self._inbox)] if take_turn else []
+                    source = sql.ANY_ISOLATION
+                    setup = sql.setup(limits, watch.number, read_committed) + turn + sql.GUARD
+                verdict = await watch.fetch(*sql.claim(arguments, source), setup)
+                self._reporter.database_works()
+                if verdict == "defer":
+                    raise _BehindDeferredError
+                sql.should_process(verdict)
+                record.claimed.append((job, Result(verdict)))
+                await work(watch)
+            return True
+        except RollbackError:
+            return False
+        except Exception as error:
+            if record.claimed:
+                raise
+            if record.one_call and errors.sqlstate(error) == "25006":
+                # A standby causes the same error, and must not switch the fallback on.
+                fallbacks.read_only_role = await calls.call((_READ_ONLY_ROLE, ()))
+                if not fallbacks.read_only_role:
+                    raise
+            elif not fallbacks.adapt(error, record.one_call, read_committed):
+                raise
+        return await self._transact(job, arguments, record, work, take_turn, limits)
+
+    def _split(self, text: str, is_conflict: bool) -> None:
+        """Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`."""
+        log.warning("a batch failed, so its messages are handled singly: %s", text)
+        if is_conflict:
+            # Concurrent batches that update the same rows would deadlock again and again.
+            self._turns_until = time.monotonic() + _TURNS
+
+
+def _before_handler(error: Exception) -> Result:
+    """Classifies an error of the claim."""
+    match error:
+        case _BehindDeferredError():
+            return Result("behind")
+        case EarlyError():
+            return Result("early", describe(error))
+        case MismatchError():
+            return Result("mismatch", describe(error))
+        case PoisonError():
+            return Result("invalid", describe(error))
+    if errors.is_about_the_message(error):
+        return Result("invalid", errors.explain(error), attempts=1)
+    return (
+        Result("conflict", errors.explain(error), error) if errors.is_conflict(error) else _unavailable(error)
+    )
+
+
+def _unavailable(error: Exception) -> Result:
+    return Result("crowded" if isinstance(error, CrowdedError) else "outage", errors.explain(error), error)

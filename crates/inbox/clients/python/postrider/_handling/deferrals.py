@@ -1,0 +1,96 @@
+"""Stores, takes and settles deferred messages. The rules are in inbox_deferred.sql."""
+
+import json
+from base64 import b64decode, b64encode
+from datetime import timedelta
+
+from .._database import sql
+from .._model import Inbox, Message, describe_failure, is_text
+from .._watchdog.calls import Calls
+from . import properties as stored_properties
+from .job import Job, Taken
+from .result import Result
+from .store import Store, as_ascii
+
+_DEFER = (
+    "select postrider.inbox_defer(%s, %s, decode(%s, 'base64'), decode(%s, 'base64'),"
+    " make_interval(secs => %s), %s, %s, %s, %s, %s, %s) from set_config('postrider.may_hold', 'on', true)"
+)
+_TAKE = sql.Inline(
+    "select json_build_array(verdict, bookmark, message_id, encode(properties, 'base64'),"
+    " encode(body, 'base64'), number, attempt, source, aggregate, seq)::text"
+    " from postrider.inbox_take(%s, %s, %s, %s)"
+)
+_SETTLE = "select postrider.inbox_settle(%s, %s, make_interval(secs => %s), %s, %s)"
+
+#: `timedelta.max` would overflow an interval.
+_LONGEST = timedelta(days=365_000)
+
+
+class Deferrals(Store):
+    """The store with `retry_for`: the deferred messages of one consumer and queue."""
+
+    in_order = True
+
+    def __init__(self, inbox: Inbox, calls: Calls, queue: str, retry_for: timedelta) -> None:
+        if not isinstance(retry_for, timedelta):
+            raise TypeError(f"retry_for must be a timedelta, got {type(retry_for).__qualname__}")
+        if retry_for <= timedelta(0):
+            raise ValueError("retry_for must be positive")
+        if not is_text(queue) or len(queue.encode()) > 255:
+            raise ValueError("queue must be a text of at most 255 bytes")
+        super().__init__(inbox, calls)
+        self._queue = queue
+        self._seconds = min(retry_for, _LONGEST).total_seconds()
+        self._bookmark: str | None = None
+
+    async def take(self, alone: bool) -> Job | str:
+        """Returns a retry, or another verdict of `inbox_take`."""
+        answer = await self._calls.call((_TAKE, [self._inbox.consumer, self._queue, alone, self._bookmark]))
+        verdict, self._bookmark, message_id, properties, body, *details = json.loads(answer)
+        if verdict != "retry":
+            return str(verdict)
+        taken = Taken(*details)
+        try:
+            return Job(
+                stored_properties.decode(message_id, b64decode(properties), b64decode(body)), taken=taken
+            )
+        except Exception as error:
+            defect = f"the stored properties cannot be read: {describe_failure(error)}"
+            return Job(Message(message_id, b64decode(body)), taken=taken._replace(defect=defect))
+
+    async def save(self, job: Job) -> Result:
+        statements = self._settle(job, job.taken) if job.taken else self._defer(job)
+        state = await self._calls.call(*statements)
+        job.noted = False
+        return Result(state)
+
+    async def _start(self, job: Job, claim: sql.Claim, alone: bool) -> str:
+        return str(await self._calls.call(sql.start_in_order(claim, alone), is_impatient=True))
+
+    def _defer(self, job: Job) -> list[sql.Statement]:
+        """The statement that stores a delivery, and alternatives with less text."""
+        inbox, message, text = self._inbox, job.message, job.step.cause.text
+        properties = stored_properties.encode(message, getattr(job.delivery, "properties", None))
+        content = [b64encode(message.body).decode(), b64encode(properties).decode()]
+        message_id = message.id if message.id and is_text(message.id) else None
+        aggregate, seq = sql.aggregate_text(message), job.sequence[1] if job.sequence else None
+
+        def statement(error: str, message_id: str | None, aggregate: str | None) -> sql.Statement:
+            failure = [self._seconds, job.step.reason, error or None]
+            place = [self._queue, inbox.source, aggregate, seq]
+            return _DEFER, [inbox.consumer, message_id, *content, *failure, *place]
+
+        return [
+            statement(text, message_id, aggregate),
+            statement(as_ascii(text), message_id, aggregate),
+            statement(as_ascii(text), None, None),
+        ]
+
+    def _settle(self, job: Job, taken: Taken) -> list[sql.Statement]:
+        """The statement that ends a retry, and an alternative in ASCII."""
+        query = _SETTLE if job.step.cause.text else sql.Inline(_SETTLE)
+        return [
+            (query, [taken.number, taken.attempt, self._seconds, job.step.reason, error or None])
+            for error in (job.step.cause.text, as_ascii(job.step.cause.text))
+        ]

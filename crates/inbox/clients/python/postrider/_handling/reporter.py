@@ -1,0 +1,159 @@
+"""Shows what a consumer does: in its log, status, metrics, spans and outcome callback."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from logging import DEBUG, ERROR, WARNING
+
+from .._database import errors, sql
+from .._model import Message, OnOutcome, asks_to_exit
+from .._outbox.cause import caused_by
+from .._telemetry import tracing
+from .._telemetry.log import log
+from .._telemetry.metrics import metrics_of
+from .._telemetry.status import Status
+from .job import Job
+
+_RESULT_COUNTERS = {"early": "early", "mismatch": "mismatches", "parked": "parked", "rejected": "parked"}
+_OUTCOME_COUNTERS = {
+    "process": "handled",
+    "duplicate": "duplicates",
+    "stale": "stale",
+    "retry": "retries",
+    "stopped": "stopped",
+}
+
+_FULL = (
+    "the deferred messages have reached their limit, so no delivery is handled:"
+    " see `postrider inbox list`, or raise the limit in postrider.inbox_limit"
+)
+
+
+class Reporter:
+    def __init__(self, consumer: str, queue: str, on_outcome: OnOutcome | None) -> None:
+        self.status = Status()
+        self._consumer = consumer
+        self._queue = queue
+        self._on_outcome = on_outcome
+        self._metrics = metrics_of(consumer, queue)
+        self._full_logged_until = 0.0
+
+    @contextmanager
+    def consuming(self, status: Status | None) -> Iterator[None]:
+        """Surrounds a consumer loop."""
+        if status is not None:
+            status._reset()
+            self.status = status
+        if self._metrics:
+            self._metrics.watch(self.status)
+        try:
+            yield
+        finally:
+            self.status._set(self, "stopped", "the consumer has stopped")
+
+    @contextmanager
+    def handling(self, message: Message) -> Iterator[None]:
+        """Surrounds one call of a handler."""
+        is_traced = tracing.is_wanted(message)
+        span = tracing.span(self._consumer, self._queue, message) if is_traced else nullcontext()
+        started = time.monotonic()
+        self._count("in_progress")
+        try:
+            with span, caused_by(message):
+                yield
+        finally:
+            if self._metrics:
+                self._metrics.add("in_progress", -1)
+                self._metrics.time_handler(time.monotonic() - started)
+
+    def database_works(self) -> None:
+        self.status._clear(self)
+
+    def report(self, job: Job) -> None:
+        """Reports the job's last result, and the step that the policy has chosen."""
+        self._update_status(job)
+        self._update_metrics(job)
+        self._log(job)
+        if job.step.outcome and self._on_outcome:
+            try:
+                self._on_outcome(job.message, job.step.outcome, job.seconds)
+            except BaseException as error:
+                if asks_to_exit(error):
+                    raise
+                log.exception("on_outcome failed")
+
+    def _update_status(self, job: Job) -> None:
+        # Any job can show that an outage has ended. The other problems last until their own job continues.
+        problem = job.step.problem
+        if problem == "database":
+            self.status._set(self, problem, job.result.text)
+            return
+        if problem:
+            self.status._set(job, problem, _FULL if problem == "full" else job.result.text)
+        else:
+            self.status._clear(job)
+        self.database_works()
+
+    def _update_metrics(self, job: Job) -> None:
+        kind = job.result.kind
+        self._count(_RESULT_COUNTERS.get(kind))
+        self._count(_OUTCOME_COUNTERS.get(job.step.outcome or ""))
+        if kind in ("retrying", "blocked", "stopped") and not job.taken:
+            self._count("deferred")
+        if kind in ("failed", "poison") and errors.sqlstate(job.result.error) == "23505":
+            self._count("unique_violations")
+
+    def _count(self, name: str | None) -> None:
+        if name and self._metrics:
+            self._metrics.add(name)
+
+    def _log(self, job: Job) -> None:
+        """A failure is logged when it has been stored, together with what has become of the message."""
+        message, result, cause = job.message, job.result, job.step.cause
+        match result.kind:
+            case "process" | "duplicate":
+                _log_message(DEBUG, message, result.kind)
+            case "stale":
+                text = "stale, so it was not handled: the aggregate has already passed number %s"
+                _log_message(WARNING, message, text, message.headers.get("aggregate_seq"))
+            case "conflict":
+                _log_message(DEBUG, message, "conflict: %s", result.text)
+            case "lost":
+                text = "lost the database connection: %s"
+                _log_message(WARNING, message, text, result.text, error=result.error)
+            case "outage":
+                _log_message(WARNING, message, "cannot use the database, retrying: %s", result.text)
+            case "locked" | "contended":
+                _log_message(WARNING, message, "waiting for a lock: %s", result.text)
+            case "crowded":
+                _log_message(WARNING, message, "waiting for a database connection: %s", result.text)
+            case "unparkable":
+                _log_message(WARNING, message, "cannot park the message, retrying: %s", result.text)
+            case "counted":
+                _log_message(
+                    WARNING, message, "failure %d: %s", cause.attempts, cause.text, error=cause.error
+                )
+            case "retrying" | "blocked" if cause.text:
+                _log_message(WARNING, message, "%s, deferred: %s", cause.kind, cause.text, error=cause.error)
+            case "retrying" | "blocked":
+                _log_message(DEBUG, message, "deferred")
+            case "stopped":
+                text = "stopped until an operator decides, see `postrider inbox list`: %s"
+                _log_message(ERROR, message, text, cause.text or "it cannot be handled", error=cause.error)
+            case "parked":
+                _log_message(ERROR, message, "%s, parked: %s", job.step.outcome, cause.text)
+            case "full":
+                # A consumer at its limit reaches it again with almost every message.
+                if time.monotonic() >= self._full_logged_until:
+                    _log_message(ERROR, message, _FULL)
+                self._full_logged_until = time.monotonic() + 60
+
+
+def _log_message(
+    level: int, message: Message, text: str, *arguments: object, error: BaseException | None = None
+) -> None:
+    """Logs a line that names the message and its aggregate, with the stack of `error`."""
+    if log.isEnabledFor(level):
+        aggregate = sql.aggregate_text(message)
+        suffix = "" if aggregate is None else f" (aggregate {aggregate})"
+        log.log(level, f"%s: {text}%s", message.id, *arguments, suffix, exc_info=error, stacklevel=2)

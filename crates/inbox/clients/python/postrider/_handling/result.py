@@ -1,0 +1,61 @@
+"""What an attempt or a step tells the policy."""
+
+from datetime import datetime
+from typing import Literal, NamedTuple
+
+from .._model import EarlyError, MismatchError, PoisonError, RejectedError
+
+Kind = Literal[
+    # An attempt has committed, with this verdict.
+    "process",
+    "duplicate",
+    "stale",
+    # An attempt has ended before the handler.
+    "early",  # A lower sequence number is missing.
+    "mismatch",  # The id was handled with another body.
+    "invalid",  # The id, the sequence number or the stored form is unusable.
+    "behind",  # The aggregate has deferred messages.
+    "suspect",  # A process died while this handler and others were running.
+    "crashed",  # Crashes have used up the attempts.
+    "contended",  # Another transaction holds the message or its aggregate.
+    # An attempt was rolled back.
+    "failed",
+    "poison",  # The handler raised `PoisonError` or ended the transaction.
+    "conflict",  # A serialization failure or a deadlock occurred.
+    "lost",  # The handler lost its connection.
+    "interrupted",  # A shutdown has ended a retry.
+    # The step "store" has ended. It can also find that the message is a duplicate, stale or invalid.
+    "counted",  # The inbox has counted the failure.
+    "handled",  # The message is completed, so there is nothing to store.
+    "retrying",  # This and the next two are the states of a deferred message.
+    "blocked",
+    "stopped",
+    "hold",  # The aggregate is catching up, so the delivery was not stored.
+    "full",  # The deferred messages are at their limit.
+    "locked",  # Another transaction has locked the aggregate.
+    # The step "park" has ended.
+    "parked",
+    "rejected",  # A processor leaves the parking to its caller.
+    "unparkable",
+    # An attempt or a step could not use the database.
+    "outage",
+    "crowded",  # There was no free connection, although the database is answering other transactions.
+]
+
+_REJECTIONS = {"early": EarlyError, "mismatch": MismatchError, "invalid": PoisonError, "poison": PoisonError}
+
+
+class Result(NamedTuple):
+    kind: Kind
+    #: The description that is logged, and stored with the message.
+    text: str = ""
+    error: BaseException | None = None
+    #: The failures that the inbox has counted.
+    attempts: int = 0
+    first_failed_at: datetime | None = None
+
+    def as_rejection(self) -> RejectedError:
+        """The error for a message that is parked because of this result."""
+        rejection = _REJECTIONS.get(self.kind, RejectedError)(self.text, self.attempts, self.first_failed_at)
+        rejection.__cause__ = self.error
+        return rejection

@@ -1,0 +1,37 @@
+"""What a consumer does about deferred messages that were stored under other settings."""
+
+from .._database import errors
+from .._telemetry.log import log
+from .._watchdog.calls import Calls
+
+
+class Startup:
+    def __init__(self, calls: Calls, consumer: str, queue: str | None) -> None:
+        """`queue` is None without `retry_for`."""
+        self._calls = calls
+        self._consumer = consumer
+        self._queue = queue
+        self.has_looked = False
+
+    async def adopt_partitions(self) -> None:
+        """Takes over the deferred messages that were stored under the names of single partitions."""
+        query = "select postrider.inbox_adopt_partitions(%s, %s)"
+        if moved := await self._calls.call((query, [self._consumer, self._queue])):
+            log.info("moved %d deferred messages from single partitions to %s", moved, self._queue)
+
+    async def warn_of_stranded(self) -> None:
+        """Logs once if there are deferred messages that this consumer will not retry. It never raises."""
+        if self.has_looked:
+            return
+        self.has_looked = True
+        query = "select postrider.inbox_stranded(%s, %s)"
+        try:
+            if warning := await self._calls.call((query, [self._consumer, self._queue])):
+                log.warning("%s", warning)
+        except Exception as error:
+            if errors.is_connection_error(error):
+                self.has_looked = False
+            elif errors.sqlstate(error) != "42883":
+                log.warning("cannot look for stranded deferred messages: %s", errors.explain(error))
+            elif self._queue is not None:
+                log.warning("postrider.inbox_stranded is missing: run `postrider init --inbox`")

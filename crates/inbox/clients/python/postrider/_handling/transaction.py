@@ -1,0 +1,148 @@
+"""The statements of one inbox transaction: the claims, the handlers and the commit."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from psycopg import AsyncConnection, Connection
+
+from .._database import errors, sql
+from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached
+from .._watchdog.watch import Watch
+from .job import Job
+from .reporter import Reporter
+from .result import Result
+
+AnyHandler = Callable[[Message, Any], Awaitable[object]]
+
+#: Whether the library's transaction is still open after a failure, was ended by the handler, or was lost.
+State = Literal["open", "ended", "lost"]
+
+#: The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
+_GONE = ("34000", "3B001", "25P01")
+
+_ENDED = "the handler committed or rolled back, and may have written outside the transaction"
+
+
+class RollbackError(Exception):
+    """Leaves a transaction without a commit."""
+
+
+@dataclass
+class Record:
+    """What has happened in one transaction. Each field is set at the moment that it describes."""
+
+    #: Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint.
+    one_call: bool = False
+    #: The jobs that it has claimed, with their results if it commits.
+    claimed: list[tuple[Job, Result]] = field(default_factory=list)
+    #: Whom an error of the library's next statement or of the commit concerns.
+    suspect: Literal["database", "handler", "batch"] = "database"
+    #: The job whose handler has failed, with its result.
+    failure: tuple[Job, Result] | None = None
+    #: The handler has committed or rolled back. No outage or shutdown excuses that.
+    was_ended: bool = False
+
+    def fail(self, job: Job, error: BaseException, state: State) -> None:
+        """Classifies an error of the handler or the commit."""
+        text, self.was_ended = describe_failure(error), state == "ended"
+        if state == "ended":
+            # Another attempt could repeat what the handler wrote outside the transaction.
+            result = Result("poison", f"{_ENDED}: {text}", error)
+        elif state == "lost":
+            result = Result("lost", text, error)
+        elif isinstance(error, PoisonError):
+            result = Result("poison", text, error)
+        else:
+            result = Result("conflict" if errors.is_conflict(error) else "failed", text, error)
+        self.failure = job, result
+
+
+async def handle_all(
+    watch: Watch,
+    inbox: Inbox,
+    jobs: Sequence[Job],
+    handler: AnyHandler,
+    record: Record,
+    is_stopping: Callable[[], bool],
+    reporter: Reporter,
+    in_order: bool,
+) -> None:
+    """Handles the first job, which has been claimed, and then claims and handles one job after another.
+
+    The batch ends early at a shutdown, or before a message that cannot be handled now. The work
+    done until then is committed. After a handler's failure, this sets `record.failure` and raises
+    `RollbackError`.
+    """
+    in_handler = False
+    try:
+        for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, in_order)]:
+            if job is not jobs[0]:
+                if is_stopping():
+                    break
+                job.tried = True
+                verdict = await watch.fetch(sql.CLAIM_NEXT, ())
+                if verdict in ("early", "mismatch", "defer"):
+                    break
+                record.claimed.append((job, Result(verdict)))
+            if record.claimed[-1][1].kind == "process":
+                in_handler = True
+                watch.begin("handler")
+                # A message that fails is stored as it was delivered.
+                message = detached(job.message) if in_order else job.message
+                with reporter.handling(message):
+                    async with watch.transaction.for_handler() as argument:
+                        # An application's own adapter cannot name its connection in any other way.
+                        if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
+                            watch.driver = argument
+                        await handler(message, argument)
+                in_handler = False
+                if record.suspect == "database":
+                    record.suspect = "handler"
+        watch.begin("commit")
+        commits = getattr(watch.transaction, "_accepts_commit", False)
+        await watch.fetch(sql.RELEASE_GUARD_AND_COMMIT if commits else sql.RELEASE_GUARD, ())
+    except BaseException as error:
+        watch.begin("library")
+        if asks_to_exit(error) or not (in_handler or isinstance(error, Exception)):
+            raise
+        # A handler can raise the cancellation of another task, which is an ordinary failure.
+        if isinstance(error, asyncio.CancelledError) and is_stopping():
+            raise
+        # The statement after a handler fails like this if the handler has broken or ended the transaction.
+        blamed = in_handler or errors.sqlstate(error) in ("", "25P02", "34000")
+        job, claim = record.claimed[-1]
+        if not blamed or claim.kind != "process":
+            raise
+        record.fail(job, error, await _examine(watch, record.one_call, error))
+        raise RollbackError from None
+
+
+async def _declare_claims(
+    watch: Watch, inbox: Inbox, jobs: Sequence[Job], record: Record, in_order: bool
+) -> int:
+    """Prepares the claims of the jobs before the first that cannot be claimed, and returns their number."""
+    claims = []
+    with suppress(PoisonError):
+        for job in jobs:
+            claims.append(sql.claim_arguments(inbox, job.message, in_order))
+    if claims:
+        # If the batch fails from here on, the scheduler does not form the same one again.
+        record.suspect, jobs[0].tried = "batch", True
+        await watch.fetch(*sql.declare_claims(inbox, claims))
+    return len(claims)
+
+
+async def _examine(watch: Watch, one_call: bool, failure: BaseException) -> State:
+    try:
+        await watch.fetch(sql.CHECK_GUARD if one_call else sql.EXAMINE, ())
+    except Exception as error:
+        code, earlier = errors.sqlstate(error), errors.sqlstate(failure)
+        # An aborted transaction without the savepoint cannot be examined, so its error has to tell. The same
+        # applies if SQLAlchemy refuses all statements because it could not release its own savepoint.
+        if code == "25P02" or (not code and earlier in (*_GONE, "25P02")):
+            return "ended" if earlier in _GONE else "open"
+        return "ended" if code in _GONE else "lost"
+    return "open"

@@ -1,0 +1,1 @@
+"""The log, the status, metrics and traces."""
