@@ -62,7 +62,7 @@ export class Metrics {
   /** The series exists from the first call, so a `Processor` does not have it. */
   setConnected(connected: boolean): void {
     this.connection ??= this.meter.createUpDownCounter('postrider_inbox_connected', {
-      description: '1 while the loop is ready, and otherwise 0.',
+      description: '1 while consuming, 0 while waiting for the broker or the database.',
     });
     this.connection.add(Number(connected) - this.connected, this.labels);
     this.connected = Number(connected);

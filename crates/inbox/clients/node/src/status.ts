@@ -56,6 +56,6 @@ export class Health {
     const reason = first === 'polling' || first === 'silence' ? 'database' : first;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
-    this.metrics?.setConnected(current.ready);
+    this.metrics?.setConnected(current.ready || reason === 'parking' || reason === 'full');
   }
 }

@@ -45,7 +45,7 @@ function observe({ history, times = 1, result, attempts, elapsed_ms: elapsedMs =
   for (const list of [outcomes, levels, counted]) list.length = 0;
 
   runner.decide(job, { kind: result, ...details }, elapsedMs);
-  assert.equal(gauges.get('postrider_inbox_connected'), Number(status.ready));
+  assert.equal(gauges.get('postrider_inbox_connected'), Number(status.reason !== 'database'));
   const observed = {
     step: job.step.action,
     reason: job.step.reason,
