@@ -78,7 +78,7 @@ def consume(
     ):
         while not processor._runtime.is_stopping():
             try:
-                _complete(processor._runner.check(partitions is not None))
+                _complete(processor._runner.prepare_subscription(partitions is not None))
                 _Session(processor, handler, source, new_scheduler(), outage).run()
             except Exception as error:
                 if not processor._runtime.is_stopping():

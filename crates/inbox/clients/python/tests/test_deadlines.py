@@ -127,6 +127,12 @@ class Deadlines(unittest.TestCase):
             self.assertEqual(subject.processor.process(held, lambda *_: None), "deferred")
             self.assertNotEqual(subject.processor._runner.reporter.status.reason, "database")
 
+    def test_a_shutdown_ends_a_wait_about_which_there_is_no_evidence(self) -> None:
+        pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
+        with closing(Proxy(URL)) as proxy, Subject("sqlalchemy", proxy.url, 0.5, **pool) as subject:
+            proxy.cut_at = b"close postrider_guard"
+            self.assertRaises(InterruptedError, subject.process, then=lambda _: subject.processor._stop.set())
+
     def test_a_cancellation_is_not_passed_on_to_a_commit(self) -> None:
         slow_commit = """
             create temporary table slow (id int);

@@ -57,8 +57,14 @@ class Runner:
             self.store = Deferrals(inbox, self.calls, queue, retry_for)
         self.attempt = Attempt(inbox, self.calls, self.store, self.reporter, runtime)
 
+    async def prepare_subscription(self, is_partitioned: bool) -> None:
+        """Raises unless the loop can work."""
+        await self.check(is_partitioned)
+        # The search for retries may not have recovered yet. The subscription would then end at once.
+        self.calls.watchdog.raise_if_unable(holds=False)
+
     async def check(self, is_partitioned: bool = False) -> None:
-        """Raises unless the database is usable. A loop calls this before each subscription."""
+        """Raises unless the database is usable."""
         try:
             self.calls.watchdog.raise_if_in_trouble()
             await self.attempt.check()

@@ -195,7 +195,9 @@ class Watchdog:
             self._report(watch, NO_ANSWER)
         elif phase != "aborted":
             watch.in_trouble &= watch.is_aborted and not answered
-        if verdict == "abort" or (late and phase == "aborted"):
+        # A shutdown leaves an overdue session behind, because no other attempt will replace it.
+        is_left = verdict == "unready" and (phase == "aborted" or self._runtime.is_stopping())
+        if verdict == "abort" or is_left:
             self._abort(watch)
 
     def _phase_of(self, watch: Watch) -> Phase:

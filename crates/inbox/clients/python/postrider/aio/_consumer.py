@@ -70,7 +70,7 @@ async def consume(
         try:
             while True:
                 try:
-                    await processor._in_task(processor._runner.check(partitions is not None))
+                    await processor._in_task(processor._runner.prepare_subscription(partitions is not None))
                     await _subscribe(processor, handler, source, new_scheduler(), outage)
                 except Exception as error:
                     await asyncio.sleep(outage.delay_after(error))
