@@ -39,7 +39,7 @@ type jobResult struct {
 func (a *attempt[T]) check(ctx context.Context, timeout time.Duration) error {
 	trial, err := a.inbox.newClaim(Message{ID: rand.Text()}, a.store.inOrder())
 	if err == nil {
-		err = a.claimAnd(ctx, trial, &progress{}, timeout, false, func(T, *watch) error { return errRollback })
+		err = a.claimAnd(ctx, nil, trial, &record{}, timeout, false, func(T, *watch) error { return errRollback })
 	}
 	if errors.Is(err, errRollback) {
 		return nil
@@ -52,7 +52,8 @@ func (a *attempt[T]) check(ctx context.Context, timeout time.Duration) error {
 func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T]) []jobResult {
 	first, started := jobs[0], time.Now()
 	first.tried = true
-	results, err := a.handle(ctx, jobs, handler)
+	var happened record
+	results, err := a.handle(ctx, jobs, handler, &happened)
 	switch {
 	case err == nil || ctx.Err() != nil:
 	// The trial claim tells a lock on one message from a locked table or an overloaded server.
@@ -74,9 +75,7 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 			results[0].result = beforeHandler(err)
 		}
 	}
-	if unreached := slices.IndexFunc(jobs, func(j *job) bool { return !j.tried }); unreached > 0 {
-		jobs = jobs[:unreached]
-	}
+	jobs = jobs[:1+happened.reached]
 	share := time.Since(started) / time.Duration(len(jobs))
 	for _, j := range jobs {
 		j.duration = share
@@ -85,7 +84,7 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 }
 
 // handle claims, handles and commits. It returns an error if it has not reached a handler, or if ctx has ended.
-func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[T]) ([]jobResult, error) {
+func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[T], r *record) ([]jobResult, error) {
 	first := jobs[0]
 	c, err := a.claimOf(first)
 	if err != nil {
@@ -100,12 +99,11 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 			return []jobResult{{first, *refusal}}, nil
 		}
 	}
-	var p progress
 	until := a.turnsUntil.Load()
 	takeTurn := len(jobs) > 1 && until != nil && time.Now().Before(*until)
-	err = a.claimAnd(ctx, c, &p, a.timeout(), takeTurn, func(argument T, t *watch) error {
+	err = a.claimAnd(ctx, first, c, r, a.timeout(), takeTurn, func(argument T, t *watch) error {
 		a.reporter.databaseWorks(first)
-		return p.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
+		return r.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
 			lent, takeBack := lend(argument, t.session)
 			defer takeBack()
 			return t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
@@ -113,28 +111,23 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	})
 	switch {
 	case err == nil:
-		results := make([]jobResult, len(p.verdicts))
-		for i, verdict := range p.verdicts {
-			results[i] = jobResult{jobs[i], result{kind: kind(verdict)}}
-		}
-		return results, nil
+		return r.claimed, nil
 	case ctx.Err() != nil, err == errNoAnswer:
 		return nil, err
-	case p.failure != nil:
-	case len(jobs) > 1 && jobs[1].tried:
+	case r.failure != nil:
+	case r.suspect == suspectDatabase:
+		return nil, err
+	case r.suspect == suspectBatch:
 		a.split(err)
 		return nil, nil
-	case len(p.verdicts) == 0 || p.verdicts[0] != Process:
-		return nil, err
 	default: // The commit failed.
-		p.failure, p.lost = err, isDisconnection(err)
+		r.failure = &jobResult{first, afterHandler(err, isDisconnection(err))}
 	}
-	j, r := jobs[len(p.verdicts)-1], afterHandler(p.failure, p.lost)
-	if j != first && r.kind == kindFailed && slices.Contains(interference, sqlstate(r.err)) {
-		a.split(r.err)
+	if failed := r.failure.result; r.failure.job != first && failed.kind == kindFailed && slices.Contains(interference, sqlstate(failed.err)) {
+		a.split(failed.err)
 		return nil, nil
 	}
-	return []jobResult{{j, r}}, nil
+	return []jobResult{*r.failure}, nil
 }
 
 // claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
@@ -147,27 +140,27 @@ func (a *attempt[T]) claimOf(j *job) (claim, error) {
 	return c, err
 }
 
-// claimAnd claims a message in a new transaction and calls work.
-func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, timeout time.Duration, takeTurn bool,
+// claimAnd claims a message in a new transaction and calls work. A trial claim has no job.
+func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, timeout time.Duration, takeTurn bool,
 	work func(T, *watch) error,
 ) error {
-	for readOnly := false; ; *p = (progress{}) {
+	for readOnly := false; ; *r = (record{}) {
 		readCommitted := a.fallbacks.readCommitted.Load()
 		// database/sql needs a round trip for each statement of the setup.
-		p.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
+		r.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
 		err := supervise(ctx, a.watchdog, a.database, func(argument T, t *watch) error {
-			*p = progress{oneCall: p.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetch(a.opening(t, c, timeout, p.oneCall, readCommitted, takeTurn))
+			*r = record{oneCall: r.oneCall} // A Database may repeat its transaction.
+			verdict, err := t.fetch(a.opening(t, c, timeout, r.oneCall, readCommitted, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}
-			p.verdicts = append(p.verdicts, Verdict(verdict))
+			r.claim(j, verdict)
 			return work(argument, t)
 		})
 		switch {
-		case err == nil || len(p.verdicts) > 0 || isRefusal(err):
+		case err == nil || len(r.claimed) > 0 || isRefusal(err):
 			return err
-		case p.oneCall && sqlstate(err) == "25006":
+		case r.oneCall && sqlstate(err) == "25006":
 			// A function cannot override a role's default. A standby raises the same error, but only for a while.
 			setting, err := a.fetch(ctx, "select current_setting('default_transaction_read_only')")
 			if err != nil {
@@ -175,7 +168,7 @@ func (a *attempt[T]) claimAnd(ctx context.Context, c claim, p *progress, timeout
 			}
 			a.fallbacks.avoidOneCall.Store(setting == "on")
 			readOnly = true
-		case !a.fallbacks.adapt(err, p.oneCall, readCommitted):
+		case !a.fallbacks.adapt(err, r.oneCall, readCommitted):
 			return err
 		}
 	}

@@ -150,3 +150,14 @@ type testGauge struct {
 }
 
 func (g testGauge) Record(_ context.Context, value int64, _ ...metric.RecordOption) { *g.value = value }
+
+func TestTheOutageOfAnotherMessageExplainsALostConnection(t *testing.T) {
+	for _, p := range []policy{&parking{}, &deferring{}} {
+		var h history
+		last := p.next(step{}, &h, result{kind: kindLost}, time.Time{})
+		p.next(step{}, &history{}, result{kind: kindOutage}, time.Time{})
+		if next := p.next(last, &h, result{kind: kindLost}, time.Time{}); next.action != actionWait {
+			t.Errorf("%T blames the handler", p)
+		}
+	}
+}

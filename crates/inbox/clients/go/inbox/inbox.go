@@ -1,10 +1,3 @@
-// Package inbox handles each message once, by recording it in the transaction that does its work.
-//
-// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds deferred retries, workers, batches and all AMQP
-// properties, and [ConsumeIn] does so for database/sql or an ORM.
-//
-// Inside a framework's handler, use a [Processor], or [Inbox.Claim]
-// if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
 package inbox
 
 import (

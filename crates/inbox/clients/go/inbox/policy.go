@@ -2,6 +2,7 @@ package inbox
 
 import (
 	"cmp"
+	"sync/atomic"
 	"time"
 )
 
@@ -34,9 +35,10 @@ const (
 
 // history is what the policy remembers about a message. Failures are counted in the database instead.
 type history struct {
-	isRetry    bool // The message comes from the deferred messages, and not from the broker.
-	alone      bool // No other handler may run beside it.
-	lost       bool // An attempt has lost its connection, and no outage has explained that.
+	isRetry    bool  // The message comes from the deferred messages, and not from the broker.
+	alone      bool  // No other handler may run beside it.
+	lost       bool  // An attempt has lost its connection.
+	lostAfter  int64 // How many outages the loop had seen by then.
 	conflicts  int
 	holds      int
 	outages    int
@@ -50,8 +52,12 @@ const (
 	freeConflicts = 50
 )
 
-// nextInAnyMode has the rules that apply with and without RetryFor.
-func nextInAnyMode(last step, h *history, r result) step {
+// anyMode has the rules that apply with and without RetryFor. It is safe for concurrent use.
+type anyMode struct {
+	outages atomic.Int64 // The results "outage" of all messages.
+}
+
+func (p *anyMode) next(last step, h *history, r result) step {
 	switch r.kind {
 	case kindProcess, kindDuplicate, kindStale:
 		if h.isRetry { // The end of every retry is stored, because it would otherwise count as a crash.
@@ -69,11 +75,12 @@ func nextInAnyMode(last step, h *history, r result) step {
 		h.alone = h.alone || h.conflicts >= conflictsBeforeAlone
 		return step{action: actionWait, pause: doubling(h.conflicts, 5*time.Second) / 10}
 	case kindLost:
-		if h.lost {
+		outages := p.outages.Load()
+		if h.lost && h.lostAfter == outages {
 			return step{action: actionStore, cause: r, reason: "failed"}
 		}
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
-		h.lost = true
+		h.lost, h.lostAfter = true, outages
 		return step{action: actionWait, pause: 100 * time.Millisecond}
 	case kindFailed, kindPoison:
 		return step{action: actionStore, cause: r, reason: string(r.kind)}
@@ -83,7 +90,7 @@ func nextInAnyMode(last step, h *history, r result) step {
 		}
 		return last.repeat(time.Second, "")
 	case kindOutage:
-		h.lost = false
+		p.outages.Add(1)
 		h.outages++
 		return last.repeat(doubling(h.outages, 5*time.Second), ReasonDatabase)
 	}
@@ -92,11 +99,12 @@ func nextInAnyMode(last step, h *history, r result) step {
 
 // parking is the policy without RetryFor. A message is retried in memory, and then moved to the parking queue.
 type parking struct {
+	anyMode
 	attempts  int
 	earlyWait time.Duration
 }
 
-func (p parking) next(last step, h *history, r result, now time.Time) step {
+func (p *parking) next(last step, h *history, r result, now time.Time) step {
 	h.forgetOutages(r)
 	switch r.kind {
 	case kindCounted, kindHandled:
@@ -136,13 +144,13 @@ func (p parking) next(last step, h *history, r result, now time.Time) step {
 			last = step{action: actionWait}
 		}
 	}
-	return nextInAnyMode(last, h, r)
+	return p.anyMode.next(last, h, r)
 }
 
 // deferring is the policy with RetryFor. A message is stored, and inbox_deferred.sql decides when it is retried or stops.
-type deferring struct{}
+type deferring struct{ anyMode }
 
-func (deferring) next(last step, h *history, r result, _ time.Time) step {
+func (p *deferring) next(last step, h *history, r result, _ time.Time) step {
 	h.forgetOutages(r)
 	switch r.kind {
 	case kindBehind:
@@ -177,7 +185,7 @@ func (deferring) next(last step, h *history, r result, _ time.Time) step {
 			last = step{action: actionWait}
 		}
 	}
-	return nextInAnyMode(last, h, r)
+	return p.anyMode.next(last, h, r)
 }
 
 // forgetOutages lets the next outage start with a short pause, if the result shows that the database works.

@@ -91,7 +91,7 @@ func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 		}
 		if !expected || c.exec(ctx, "rollback") != nil {
 			c.close()
-			p.close()       // The idle connections have probably been lost too, and each would cost a try.
+			p.close() // The idle connections have probably been lost too, and each would cost a try.
 			return err
 		}
 	}

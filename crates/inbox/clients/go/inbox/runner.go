@@ -59,10 +59,10 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
 	c.watchdog = newWatchdog(c, &r.reporter.problems)
 	if config.RetryFor == 0 {
-		r.policy, r.store = parking{config.Attempts, config.EarlyWait}, failures{c}
+		r.policy, r.store = &parking{attempts: config.Attempts, earlyWait: config.EarlyWait}, failures{c}
 	} else {
 		d := &deferrals{calls: c, queue: cmp.Or(config.Queue, inbox.Source)}
-		r.policy, r.store, r.retries = deferring{}, d, &retries[T]{r, d}
+		r.policy, r.store, r.retries = &deferring{}, d, &retries[T]{r, d}
 	}
 	concurrent := config.Workers > 1 || r.retries != nil
 	r.attempt = &attempt[T]{calls: c, database: database, store: r.store, reporter: r.reporter, concurrent: concurrent}

@@ -145,11 +145,6 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 		if s.outages == 0 {
 			s.pause()
 		}
-		for _, j := range s.jobs {
-			if !j.running {
-				j.history.lost = false // The outage explains the lost connections.
-			}
-		}
 	} else if k := first.result.kind; k != kindParked && k != kindUnparkable { // Parking says nothing about the database.
 		s.outages = 0
 	}

@@ -32,19 +32,38 @@ var (
 	errEnded    = errors.New("the handler committed or rolled back, and may have written outside the transaction")
 )
 
-// progress is how far one transaction has come.
-type progress struct {
-	oneCall  bool      // It was set up by postrider.inbox_guard, which cannot set a savepoint.
-	verdicts []Verdict // Of the jobs that it has claimed, which are the first of the batch.
-	failure  error     // Of the last claimed job's handler. It wraps errEnded if that ended the transaction.
-	lost     bool      // The connection was lost with that failure.
+// record is what has happened in one transaction.
+type record struct {
+	oneCall bool        // It was set up by postrider.inbox_guard, which cannot set a savepoint.
+	claimed []jobResult // The verdicts on the first jobs of the batch.
+	reached int         // How many jobs after the first it has begun to claim.
+	suspect suspect
+	failure *jobResult // Of a handler.
+}
+
+// suspect is whom an error of a statement or of the commit concerns from now on.
+type suspect int
+
+const (
+	suspectDatabase suspect = iota // No handler has run.
+	suspectHandler                 // That of the only job has.
+	suspectBatch                   // The error may concern any of several jobs.
+)
+
+func (r *record) claim(j *job, verdict string) {
+	r.claimed = append(r.claimed, jobResult{j, result{kind: kind(verdict)}})
+}
+
+// reach notes that the transaction now involves the job with this index, which is not the first.
+func (r *record) reach(jobs []*job, index int) {
+	r.suspect, r.reached, jobs[index].tried = suspectBatch, index, true
 }
 
 // handleAll handles the first job, which has been claimed, and then claims and handles one job after another.
 //
 // The batch ends early before a message that cannot be handled now, and the work done until then is committed.
-// After a handler's failure, handleAll sets p.failure and returns errRollback.
-func (p *progress) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
+// After a handler's failure, handleAll sets r.failure and returns errRollback.
+func (r *record) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, handle func(*job) error) error {
 	var claims []claim
 	for _, j := range jobs[1:] {
 		c, err := inbox.newClaim(j.message.Message, inOrder)
@@ -54,7 +73,7 @@ func (p *progress) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, h
 		claims = append(claims, c)
 	}
 	if len(claims) > 0 {
-		jobs[1].tried = true // From here on, an error may concern any message of the batch.
+		r.reach(jobs, 1)
 		declare := inbox.declareClaims(claims)
 		if err := t.exec(declare.text, declare.arguments...); err != nil {
 			return err
@@ -62,37 +81,39 @@ func (p *progress) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, h
 	}
 	for i, j := range jobs[:1+len(claims)] {
 		if i > 0 {
-			j.tried = true
+			r.reach(jobs, i)
 			verdict, err := t.fetch(nil, statement{text: claimNext})
 			if err != nil {
-				return p.afterStatement(t, err)
+				return r.afterStatement(t, err)
 			}
 			if Verdict(verdict).err() != nil {
 				break
 			}
-			p.verdicts = append(p.verdicts, Verdict(verdict))
+			r.claim(j, verdict)
 		}
-		if p.verdicts[i] == Process {
+		if r.claimed[i].result.kind == kindProcess {
 			if err := handle(j); err != nil {
-				return p.fail(t, err)
+				return r.fail(t, j, err)
 			}
+			r.suspect = max(r.suspect, suspectHandler)
 		}
 	}
-	return p.afterStatement(t, t.finish(releaseGuard))
+	return r.afterStatement(t, t.finish(releaseGuard))
 }
 
 // afterStatement blames the preceding handler for the errors that show that it broke or ended the transaction.
-func (p *progress) afterStatement(t *watch, err error) error {
-	if err != nil && p.verdicts[len(p.verdicts)-1] == Process && slices.Contains([]string{"", "25P02", "34000"}, sqlstate(err)) {
-		return p.fail(t, err)
+func (r *record) afterStatement(t *watch, err error) error {
+	last := r.claimed[len(r.claimed)-1]
+	if err != nil && last.result.kind == kindProcess && slices.Contains([]string{"", "25P02", "34000"}, sqlstate(err)) {
+		return r.fail(t, last.job, err)
 	}
 	return err
 }
 
-// fail records a handler's failure, and examines the state in which it left the transaction.
-func (p *progress) fail(t *watch, failure error) error {
+// fail records a handler's failure, after examining the state in which it left the transaction.
+func (r *record) fail(t *watch, j *job, failure error) error {
 	examine := examineGuard
-	if p.oneCall {
+	if r.oneCall {
 		examine = checkGuard
 	}
 	err := t.exec(examine)
@@ -101,11 +122,12 @@ func (p *progress) fail(t *watch, failure error) error {
 		// An aborted transaction without the savepoint cannot be examined, so its error has to tell.
 		code = sqlstate(failure)
 	}
-	if p.failure = failure; slices.Contains(gone, code) || errors.Is(err, sql.ErrTxDone) {
-		p.failure = fmt.Errorf("%w: %w", errEnded, failure)
+	if slices.Contains(gone, code) || errors.Is(err, sql.ErrTxDone) {
+		r.failure = &jobResult{j, afterHandler(fmt.Errorf("%w: %w", errEnded, failure), false)}
 	} else {
 		// pgx also closes the connection when the handler's own deadline passes, which is not an outage.
-		p.lost = err != nil && !aborted && !errors.Is(failure, context.DeadlineExceeded)
+		lost := err != nil && !aborted && !errors.Is(failure, context.DeadlineExceeded)
+		r.failure = &jobResult{j, afterHandler(failure, lost)}
 	}
 	return errRollback
 }

@@ -1,0 +1,22 @@
+// Package inbox handles each message once, by recording it in the transaction that does its work.
+//
+// [Inbox.Consume] is a complete consumer. [Inbox.ConsumeWith] adds deferred retries, workers, batches and all AMQP
+// properties, and [ConsumeIn] does so for database/sql or an ORM.
+//
+// Inside a framework's handler, use a [Processor], or [Inbox.Claim]
+// if you manage the transaction. [Inbox.Begin] is for side effects outside the database.
+//
+// # Source files
+//
+// The files form the same groups as the folders of the other languages' libraries:
+//
+//   - Shared types and helpers: config, errors, protect, waiting
+//   - Telemetry: status, metrics
+//   - Database: database, pool, lending, urls, claim, fallbacks
+//   - Outbox: the package [postrider/outbox]
+//   - Watchdog: judge, watch, watchdog, heartbeats, sweep, interruptible, calls
+//   - Handling: job, result, policy, attempt, transaction, handler, runner, gate, scheduler, store, deferrals,
+//     properties, retries, reporter
+//   - Broker: broker, link, subscription, acknowledgements, partitions
+//   - Entry points: inbox, lease, consumer, processor, once
+package inbox
