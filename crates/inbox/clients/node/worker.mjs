@@ -1,6 +1,8 @@
 // Example consumer: counts each message of a queue once, however often it is delivered.
 //
 //     npm ci && DATABASE_URL=postgres://… AMQP_URL=amqp://… node worker.mjs QUEUE
+//
+// A message that fails is retried for three days. If ATTEMPTS is set, it is parked after that many failures instead.
 
 import { consume } from 'postrider';
 
@@ -16,9 +18,10 @@ await consume('report-worker', work, {
   queue: process.argv[2],
   databaseUrl: process.env.DATABASE_URL,
   amqpUrl: process.env.AMQP_URL,
-  retryForMs: 3 * 24 * 3600 * 1000,
-  // More than the failures per second times the seconds that a failing attempt takes.
-  workers: 8,
+  // Use more workers than the failures per second times the seconds that a failing attempt takes.
+  ...(process.env.ATTEMPTS
+    ? { attempts: Number(process.env.ATTEMPTS) }
+    : { retryForMs: 3 * 24 * 3600 * 1000, workers: 8 }),
   signal: stop.signal,
   logger: { debug: console.log, warn: console.log },
 });

@@ -22,7 +22,8 @@ public final class ReportWorker {
         } else {
             processor.attempts(Integer.parseInt(attempts)); // Parks a message after this many failures.
         }
-        var consumer = new Consumer(processor, System.getenv("AMQP_URL"), arguments[0]).workers(8)
+        var consumer = new Consumer(processor, System.getenv("AMQP_URL"), arguments[0])
+                .workers(attempts == null ? 8 : 1)
                 .onSettled((message, outcome) -> System.out.println(message.id() + ": " + outcome));
         Runtime.getRuntime().addShutdownHook(new Thread(consumer::stop));
         consumer.run(ReportWorker::work);
