@@ -107,7 +107,7 @@ func (w *watchdog) scheduleHeartbeat() {
 // observed identifies a session for observeSQL.
 type observed struct {
 	Number  int32   `json:"number"`
-	Backend *uint32 `json:"backend"`
+	Backend *int32  `json:"backend"`
 	Age     float64 `json:"age"`
 }
 

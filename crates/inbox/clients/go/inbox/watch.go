@@ -24,7 +24,7 @@ type watch struct {
 	connecting bool      // The library's pool is connecting, with a time limit for each host.
 	session    session   // Nil until there is a connection.
 	socket     io.Closer // Nil if the driver does not reveal it.
-	backend    *uint32   // The same applies to the session's process id.
+	backend    *int32    // The same applies to the session's process id.
 	handler    *interruptible
 	inTrouble  bool
 	isAborted  bool
@@ -102,7 +102,7 @@ func (t *watch) setConnecting(connecting bool) {
 func (t *watch) setConnection(conn *pgx.Conn) {
 	t.update(func() {
 		if t.socket, t.backend = nil, nil; conn != nil {
-			pid := conn.PgConn().PID()
+			pid := int32(conn.PgConn().PID()) // PgBouncer invents one from 32 random bits.
 			t.socket, t.backend = socketOf(conn), &pid
 		}
 	})
