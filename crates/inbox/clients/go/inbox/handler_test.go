@@ -193,3 +193,12 @@ func TestCancellingOutsideATransactionWarns(t *testing.T) {
 	equal(t, outbox.CancelTimerSQL(ctx, openSQL(t), "o", "1", "none"), nil)
 	contains(t, log.String(), "a timer was cancelled outside a transaction")
 }
+
+func TestTheLogSaysThatAFailureIsRetried(t *testing.T) {
+	var log strings.Builder
+	config := inbox.Config{DatabaseURL: url, Logger: slog.New(slog.NewTextHandler(&log, nil))}
+	processor := must(inbox.New("logged").NewProcessorWith(inbox.Options{Config: config, RetryFor: time.Hour}))
+	defer processor.Close()
+	must(processor.Process(ctx, numbered("a", 1), fail))
+	contains(t, log.String(), "a1: failed, deferred for a retry")
+}
