@@ -2,9 +2,9 @@
 
 import { randomUUID } from 'node:crypto';
 import type { ClientBase } from 'pg';
-import type { Calls } from './calls';
+import { type Calls, LOCK_WAIT_MS } from './calls';
 import { causedBy } from './causation';
-import { fetch, isAboutTheMessage, isConflict, Pipelined, sqlstate } from './database';
+import { isAboutTheMessage, isConflict, isConnectionError, isTimeout, Pipelined, sqlstate } from './database';
 import { describe, describeFailure, EarlyError, MismatchError, PoisonError, readable } from './errors';
 import {
   ANY_ISOLATION,
@@ -24,10 +24,10 @@ import type { Settings } from './options';
 import { decodeMessage } from './properties';
 import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
-import { DeadlineError } from './session';
 import type { Store } from './store';
 import { inSpan } from './tracing';
 import { type Failure, GUARD, handleAll, Progress, ROLLBACK, setup } from './transaction';
+import { CrowdedError, DeadlineError } from './watch';
 import type { Work } from './watchdog';
 
 /** Writes through its second argument, and neither commits nor rolls back. */
@@ -37,9 +37,10 @@ export type Handler<T = ClientBase> = (message: Delivered, database: T) => Promi
 const DEFER = new Error('the aggregate has deferred messages');
 
 /** These results leave no row in the inbox that would replace the note of a started attempt. */
-const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid'];
+const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid', 'contended'];
 
 const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
+const CONTENDED = 'another transaction holds this message or its aggregate';
 
 /** For how long batches take turns after one of them had a conflict. */
 const TURNS_MS = 30_000;
@@ -61,9 +62,9 @@ export class Attempt<T> {
   ) {}
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
-  async check(): Promise<void> {
+  async check(timeoutMs?: number): Promise<void> {
     const trial = claimOf(this.inbox, { id: randomUUID(), body: Buffer.alloc(0) }, this.store.inOrder);
-    await this.transact(trial, new Progress(), false, () => Promise.reject(ROLLBACK));
+    await this.transact(trial, new Progress(), false, () => Promise.reject(ROLLBACK), timeoutMs);
   }
 
   /**
@@ -81,7 +82,10 @@ export class Attempt<T> {
       if (!(error instanceof PoisonError)) throw error;
       return refused(error);
     }
-    const results = await this.handle(jobs, claim, handler).catch(refused);
+    const results = await this.handle(jobs, claim, handler).catch(async (error): Promise<[Job, Result][]> => {
+      const isContended = isTimeout(error) && (await this.acceptsOtherMessages());
+      return isContended ? [[first, { kind: 'contended', text: CONTENDED, error }]] : refused(error);
+    });
     const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
     for (const job of jobs) job.ms = ms;
     const result = results[0]?.[1];
@@ -89,6 +93,14 @@ export class Attempt<T> {
     if (result && UNCLAIMED.includes(result.kind))
       return this.store.cancelNote(first).then(() => results, refused);
     return results;
+  }
+
+  /** Tells a lock on one message from a locked table or an overloaded server. */
+  private acceptsOtherMessages(): Promise<boolean> {
+    return this.check(LOCK_WAIT_MS).then(
+      () => true,
+      () => false,
+    );
   }
 
   /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has stopped answering. */
@@ -100,11 +112,11 @@ export class Attempt<T> {
     }
     const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
     try {
-      const committed = await this.transact(claim, progress, takeTurn, async (transaction, sql, session) => {
+      const committed = await this.transact(claim, progress, takeTurn, async (transaction, watch) => {
         // This worker may have been waiting for a connection or a lock.
         if (this.concurrent && signal?.aborted) throw ROLLBACK;
-        const handle = (job: Job) => session.handle(() => this.invoke(handler, job, transaction));
-        await handleAll(sql, jobs, (job) => this.claimOf(job), handle, progress, signal);
+        const handle = (job: Job) => this.invoke(handler, job, transaction);
+        await handleAll(watch, jobs, (job) => this.claimOf(job), handle, progress, signal);
       });
       if (committed && !progress.failure)
         return progress.verdicts.map((kind, index) => [jobs[index] as Job, { kind }]);
@@ -114,7 +126,7 @@ export class Attempt<T> {
         if (jobs[1]?.tried) return this.split(cause);
         if (progress.verdicts[0] !== 'process') throw cause;
         // The commit failed.
-        progress.failure = { cause, state: /^($|08|57P)/.test(sqlstate(cause)) ? 'lost' : 'open' };
+        progress.failure = { cause, state: isConnectionError(cause) ? 'lost' : 'open' };
       }
     }
     // A handler can give up because the loop is stopping.
@@ -148,31 +160,37 @@ export class Attempt<T> {
     progress: Progress,
     takeTurn: boolean,
     work: Work<T>,
+    timeoutMs = this.calls.timeoutMs,
   ): Promise<boolean> {
-    const { fallbacks, watchdog, timeoutMs } = this.calls;
+    const { fallbacks, watchdog } = this.calls;
     const { readCommitted } = fallbacks;
     try {
-      await watchdog.transact(async (transaction, sql, session) => {
+      await watchdog.transact(async (transaction, watch) => {
         // An ORM needs a round trip for each statement of the setup.
-        progress.oneCall = !(sql instanceof Pipelined || fallbacks.avoidOneCall || readCommitted || takeTurn);
+        progress.oneCall = !(
+          watch.sql instanceof Pipelined ||
+          fallbacks.avoidOneCall ||
+          readCommitted ||
+          takeTurn
+        );
         const [source, statements] = progress.oneCall
-          ? [`postrider.inbox_guard(${session.number}, ${timeoutMs})`, []]
+          ? [`postrider.inbox_guard(${watch.number}, ${timeoutMs})`, []]
           : [
               ANY_ISOLATION,
               [
-                ...setup(session, timeoutMs, 'handler', readCommitted),
+                ...setup(watch, timeoutMs, 'handler', { readCommitted }),
                 ...(takeTurn ? [this.turn()] : []),
                 ...GUARD,
               ],
             ];
-        const verdict = await fetch(sql, claimStatement(claim, source), statements);
+        const verdict = await watch.fetch(claimStatement(claim, source), statements);
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
         // A `Database` may repeat the transaction by itself.
         progress.verdicts.splice(0, Infinity, verdict as Outcome);
         progress.failure = undefined;
-        await work(transaction, sql, session);
+        await work(transaction, watch);
       });
       return true;
     } catch (error) {
@@ -180,7 +198,7 @@ export class Attempt<T> {
       if (progress.verdicts.length > 0 || !(await fallbacks.adapt(error, progress.oneCall, readCommitted)))
         throw error;
     }
-    return this.transact(claim, progress, takeTurn, work);
+    return this.transact(claim, progress, takeTurn, work, timeoutMs);
   }
 
   private invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
@@ -216,6 +234,7 @@ export class Attempt<T> {
 function beforeHandler(error: unknown): Result {
   if (error === DEFER) return { kind: 'behind' };
   const text = describeOutage(error);
+  if (error instanceof CrowdedError) return { kind: 'crowded', text, error };
   if (error instanceof EarlyError) return { kind: 'early', text };
   if (error instanceof MismatchError) return { kind: 'mismatch', text };
   if (error instanceof PoisonError) return { kind: 'invalid', text };

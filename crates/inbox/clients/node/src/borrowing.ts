@@ -2,11 +2,11 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { Client, Pool, type PoolClient } from 'pg';
-import type { Database } from './database';
+import { type Database, nestedAdapters } from './database';
 import { Pool as OwnPool } from './pool';
-import type { Session, Source } from './session';
+import type { Source, Watch } from './watch';
 
-const current = new AsyncLocalStorage<Session>();
+const current = new AsyncLocalStorage<Watch>();
 /** The pg clients on which a transaction of the library is running. */
 const inUse = new WeakSet<object>();
 let isObserving = false;
@@ -16,12 +16,14 @@ export function ignore(): void {}
 export function borrowing<T>(database: Database<T>): Source<T> {
   if (!isObserving) observePools();
   isObserving = true;
-  return (work, session) =>
-    current.run(session, database, async (transaction, sql) => {
+  const source: Source<T> = (work, watch) =>
+    current.run(watch, database, async (transaction, sql) => {
       if (inUse.has(sql)) throw new Error('the Database runs two transactions on one connection: use a pool');
       if (sql instanceof Client) inUse.add(sql);
       await work(transaction, sql).finally(() => inUse.delete(sql));
     });
+  if (nestedAdapters.has(database)) nestedAdapters.add(source);
+  return source;
 }
 
 /**
@@ -39,13 +41,13 @@ function observePools(): void {
   };
 }
 
-/** Attaches a connection to the session of this asynchronous context, unless a handler has borrowed it. */
+/** Attaches a connection to the watch of this asynchronous context, unless a handler has borrowed it. */
 export function noteBorrowed(pool: Pool, borrowed: PoolClient): void {
-  const [session, client] = [current.getStore(), borrowed as PoolClient & Client];
+  const [watch, client] = [current.getStore(), borrowed as PoolClient & Client];
   // pg-native has no socket.
-  if (!session || session.isInWork || !client.connection?.stream) return;
+  if (!watch || watch.isInWork || !client.connection?.stream) return;
   const { release } = client;
-  session.attach({
+  watch.attach({
     client,
     discard() {
       // Each borrower gets a new function, so this leaves the connection alone if another one has it by now.
@@ -77,5 +79,5 @@ function discardIdle(pool: Pool): void {
 function outside({ options }: Pool): Source<unknown> {
   // The pool hides the password from enumeration.
   const pool = new OwnPool({ hosts: [{ ...options, password: options.password }] });
-  return (work, session) => pool.transaction(work, session).finally(() => pool.close());
+  return (work, watch) => pool.transaction(work, watch).finally(() => pool.close());
 }

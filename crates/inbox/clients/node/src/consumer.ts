@@ -1,9 +1,9 @@
 /**
  * The consumer loop.
  *
- * A message is acknowledged only after it was committed, deferred or parked, and is never requeued. If the broker
- * connection is lost, the loop finishes the messages that it has begun before it subscribes again. An outage
- * of the database or the parking queue therefore costs at most one delivery, however long it lasts.
+ * A message is acknowledged only after it was committed, deferred or parked, and is never requeued. After a
+ * subscription has ended, the loop subscribes again only when it can work. An outage of the database or the parking
+ * queue therefore costs at most one delivery, however long it lasts.
  */
 
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -11,18 +11,21 @@ import type { ConsumeMessage } from 'amqplib';
 import type { ClientBase } from 'pg';
 import type { Handler } from './attempt';
 import { Queue } from './broker';
+import { nestedAdapters } from './database';
 import { describe } from './errors';
 import { asInbox, type Inbox } from './inbox';
 import { Job } from './job';
 import type { Deferring } from './options';
-import { nestedAdapters } from './orms';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
 import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
 import { Runner } from './runner';
 import { Scheduler, type SchedulerOptions } from './scheduler';
-import { DeadlineError } from './session';
 import { Health, Status } from './status';
+import { CrowdedError, DeadlineError } from './watch';
+
+/** How often a loop checks whether it must give up its subscription. */
+const RESIGN_CHECK_MS = 250;
 
 export interface QueueOptions extends SchedulerOptions {
   /** Without `retryForMs`, messages that cannot be handled go to the queue `<queue>.parked`. */
@@ -119,18 +122,19 @@ export async function consume<T>(
           subscription.flush();
         if (done.length > 0) failures = 0;
       };
-      // Closing the channel lets a standby take over while this process waits for its database connection.
-      watchdog.onStuck = (error) => {
-        if (ended) return;
-        health.set('database', error.message);
-        receive(error);
-        subscription.close();
-      };
+      const resigning = setInterval(() => {
+        const reason = !ended && watchdog.reasonToResign(scheduler.jobs.size > 0);
+        if (reason) receive(reason);
+      }, RESIGN_CHECK_MS).unref();
       if (!ended) health.clear('broker');
       health.clear('starting');
       signal?.addEventListener('abort', changed);
       for (;;) {
-        if (ended) scheduler.dropUntried();
+        if (ended) {
+          // Other processes take over while this one waits for its handlers or its database.
+          subscription.close();
+          scheduler.dropReturnedJobs();
+        }
         if (signal?.aborted ? scheduler.running === 0 : ended && scheduler.jobs.size === 0) break;
         const taken = signal?.aborted ? Infinity : scheduler.take();
         if (typeof taken !== 'number') {
@@ -153,7 +157,7 @@ export async function consume<T>(
         clearTimeout(timer);
       }
       signal?.removeEventListener('abort', changed);
-      watchdog.onStuck = undefined;
+      clearInterval(resigning);
       subscription.flush();
       await runner.abandon(scheduler.jobs);
     });
@@ -165,16 +169,21 @@ export async function consume<T>(
     for (;;) {
       let problem: 'database' | 'broker' = 'database';
       try {
+        watchdog.throwIfInTrouble();
         await runner.attempt.check();
         if (partitions) await runner.retries?.deferrals.adoptPartitions();
         await runner.warnOfStranded();
         health.clear('database');
+        // The search for retries may still fail, and a subscription that ends at once would use up a delivery.
+        const reason = watchdog.reasonToResign(false);
+        if (reason) throw reason;
         problem = 'broker';
         await subscribe();
       } catch (error) {
         signal?.throwIfAborted();
         reporter.warn(`cannot consume from ${options.queue}, retrying: ${describeOutage(error)}`);
-        health.set(error instanceof DeadlineError ? 'database' : problem, describeOutage(error));
+        if (error instanceof DeadlineError) problem = 'database';
+        if (!(error instanceof CrowdedError)) health.set(problem, describeOutage(error));
         await sleep(backoffMs(++failures, 5000), undefined, { signal });
       }
     }
@@ -198,6 +207,7 @@ export async function consume<T>(
     signal?.removeEventListener('abort', stop);
     stop();
     await retrying;
+    watchdog.close();
     await pool.close();
   }
 }

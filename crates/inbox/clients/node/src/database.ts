@@ -17,6 +17,9 @@ export type Database<T> = (work: (transaction: T, sql: Queryable) => Promise<voi
 export const ACCEPTED =
   'a pg client, a transaction of Prisma or Drizzle, or a Queryable, whose query(text, values) resolves to { rows }';
 
+/** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
+export const nestedAdapters = new WeakSet<object>();
+
 /** A query for at most one value. Its parameters are text, which every driver can send. */
 export type Statement = [text: string, values?: (string | null)[]];
 
@@ -41,6 +44,21 @@ export async function fetch(
 /** Whether PostgreSQL aborted the transaction for a serialization failure or a deadlock. */
 export function isConflict(error: unknown): boolean {
   return ['40001', '40P01'].includes(sqlstate(error));
+}
+
+/** Whether an error may mean that the connection is lost or was never made. */
+export function isConnectionError(error: unknown): boolean {
+  return /^($|08|57P)/.test(sqlstate(error));
+}
+
+/** Whether an error can mean that a pool, a pooler or the server has no connection to spare. */
+export function isRefusal(error: unknown): boolean {
+  return isConnectionError(error) || sqlstate(error) === '53300';
+}
+
+/** Whether a statement has reached its time limit, or that for a lock. */
+export function isTimeout(error: unknown): boolean {
+  return ['55P03', '57014'].includes(sqlstate(error));
 }
 
 /** Whether a function of the inbox, or its schema, does not exist. */

@@ -7,7 +7,7 @@ import { aggregateOf, type Claim, type Inbox, positionOf, storable, usableId } f
 import { Job, type Taken } from './job';
 import { decodeMessage } from './properties';
 import type { Kind, Result } from './result';
-import { asAscii, START, STRANDED, Store } from './store';
+import { asAscii, IMPATIENT, START, STRANDED, Store } from './store';
 
 /** A thousand years. PostgreSQL's timestamps would overflow long before `Infinity`. */
 const LONGEST_MS = 1000 * 365 * 86_400_000;
@@ -95,10 +95,13 @@ export class Deferrals<T> extends Store<T> {
   }
 
   protected start({ consumer, id, aggregate, source }: Claim, alone: boolean): Promise<string> {
-    return this.calls.call([
-      `${START} from postrider.inbox_start_in_order($1::text, $2::text, $3::text, ${alone}, $4::text)`,
-      [consumer, id, aggregate, source],
-    ]);
+    return this.calls.call(
+      [
+        `${START} from postrider.inbox_start_in_order($1::text, $2::text, $3::text, ${alone}, $4::text)`,
+        [consumer, id, aggregate, source],
+      ],
+      IMPATIENT,
+    );
   }
 
   /** Stores a delivery. */
@@ -114,13 +117,13 @@ export class Deferrals<T> extends Store<T> {
       ],
     ];
     const nameless = defer("the database's encoding cannot represent the id or aggregate", null, null);
-    return this.calls.callWithContent(defer(text), defer(asAscii(text)), nameless);
+    return this.calls.callWithContent([defer(text), defer(asAscii(text)), nameless]);
   }
 
   /** Ends a retry. */
   private settle({ step }: Job, { number, attempt }: Taken, text: string): Promise<string> {
     const values = [number, attempt, this.retryFor, step.reason ?? null];
     const settle = (error: string): Statement => [SETTLE, [...values, error || null]];
-    return this.calls.callWithContent(settle(text), settle(asAscii(text)));
+    return this.calls.callWithContent([settle(text), settle(asAscii(text))]);
   }
 }

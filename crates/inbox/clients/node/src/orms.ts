@@ -3,7 +3,7 @@
 import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
 import { ignore, noteBorrowed } from './borrowing';
-import { ACCEPTED, type Database, type Queryable, sqlstate } from './database';
+import { ACCEPTED, type Database, nestedAdapters, type Queryable, sqlstate } from './database';
 import { unexpected, withoutValues } from './errors';
 import { RETURNED, withClient } from './lending';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
@@ -25,9 +25,6 @@ const NO_TIMEOUT = 2 ** 31 - 1;
 const DRIZZLE_CLASS = Symbol.for('drizzle:entityKind');
 
 const ENDED = 'the transaction has ended';
-
-/** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
-export const nestedAdapters = new WeakSet<object>();
 
 /** Runs handlers in the transactions of Prisma 8, without a time limit unless `timeout` sets one. */
 export function withPrisma<T extends Prisma8Transaction>(

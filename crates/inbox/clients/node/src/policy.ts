@@ -73,6 +73,7 @@ export abstract class Policy {
       case 'poison':
         return { action: 'store', cause: result, reason: result.kind };
       case 'locked':
+      case 'crowded':
         return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
         history.lost = false;
@@ -119,6 +120,8 @@ export class Parking extends Policy {
         history.earlySince ??= now;
         if (now - history.earlySince < this.earlyWaitMs) return { action: 'wait', pauseMs: 100 };
         return { action: 'park', cause: result, reason: 'early' };
+      case 'contended':
+        return { action: 'wait', pauseMs: 5000 };
       case 'mismatch':
         return { action: 'park', cause: result, reason: 'mismatch' };
       case 'invalid':
@@ -155,6 +158,9 @@ export class Deferring extends Policy {
       case 'mismatch':
       case 'crashed':
         return { action: 'store', cause: result, reason: result.kind };
+      case 'contended':
+        // Unlike `failed`, this reason needs no lock that the other transaction may have.
+        return { action: 'store', cause: result, reason: 'early' };
       case 'invalid':
         return { action: 'store', cause: result, reason: 'poison' };
       case 'interrupted':

@@ -4,8 +4,8 @@ import { Client, type ClientBase, type ClientConfig, DatabaseError } from 'pg';
 import { fetch, isConflict, Pipelined } from './database';
 import { describe } from './errors';
 import { shuffled, within } from './retry';
-import type { Session, Source } from './session';
 import type { DatabaseTarget } from './urls';
+import type { Source, Watch } from './watch';
 
 const CONNECT_TIMEOUT_MS = 10_000;
 
@@ -27,9 +27,9 @@ export class Pool {
     return this.target.warnings ?? [];
   }
 
-  readonly transaction: Source<ClientBase> = async (work, session) => {
-    const client = this.idle.pop() ?? (await this.connect(session));
-    session.attach({ client, discard: () => this.discard(client) });
+  readonly transaction: Source<ClientBase> = async (work, watch) => {
+    const client = this.idle.pop() ?? (await this.connect(watch));
+    watch.attach({ client, discard: () => this.discard(client) });
     try {
       const sql = new Pipelined(client);
       await work(client, sql);
@@ -61,16 +61,13 @@ export class Pool {
   }
 
   /** Tries each host in turn. */
-  private async connect(session: Session): Promise<Client> {
+  private async connect(watch: Watch): Promise<Client> {
     const { hosts, isBalanced, connectTimeoutMs, tlsHint } = this.target;
     const failures: string[] = [];
-    session.phase = 'connecting';
+    watch.isConnecting = true;
     for (const host of isBalanced ? shuffled(hosts) : hosts) {
       try {
-        return await this.connectTo(
-          host,
-          connectTimeoutMs ?? Math.min(CONNECT_TIMEOUT_MS, session.deadlineMs),
-        );
+        return await this.connectTo(host, connectTimeoutMs ?? Math.min(CONNECT_TIMEOUT_MS, watch.deadlineMs));
       } catch (error) {
         failures.push(describe(error));
       }

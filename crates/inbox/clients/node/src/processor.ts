@@ -4,16 +4,15 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
 import type { Handler } from './attempt';
 import { borrowing } from './borrowing';
-import type { Database } from './database';
+import { type Database, nestedAdapters } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { Job } from './job';
 import type { AttemptOptions, Deferring, Settings } from './options';
-import { nestedAdapters } from './orms';
 import { Pool } from './pool';
 import { Runner } from './runner';
-import type { Source } from './session';
 import { parseDatabaseUrl } from './urls';
+import type { Source } from './watch';
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -128,6 +127,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
 
   /** Closes the processor's own connections, which rolls back an open transaction. */
   close(): Promise<void> {
+    this.runner.calls.watchdog.close();
     return this.pool.close();
   }
 

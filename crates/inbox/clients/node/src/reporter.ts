@@ -103,7 +103,10 @@ export class Reporter {
         return ['warn', `lost the database connection: ${result.text}`, result.error];
       case 'outage':
         return ['warn', `cannot use the database, retrying: ${result.text}`];
+      case 'crowded':
+        return ['warn', `waiting for a database connection: ${result.text}`];
       case 'locked':
+      case 'contended':
         return ['warn', `waiting for a lock: ${result.text}`];
       case 'unparkable':
         return ['warn', `cannot park the message, retrying: ${result.text}`];

@@ -14,6 +14,7 @@ export type Kind =
   | 'behind' // The aggregate has deferred messages.
   | 'suspect' // A process died while this handler and others were running.
   | 'crashed' // Crashes have used up the attempts.
+  | 'contended' // Another transaction holds the message or its aggregate.
   // An attempt was rolled back.
   | 'failed'
   | 'poison' // The handler threw `PoisonError` or ended the transaction.
@@ -34,7 +35,8 @@ export type Kind =
   | 'rejected' // A processor leaves the parking to its caller.
   | 'unparkable'
   // An attempt or a step could not use the database.
-  | 'outage';
+  | 'outage'
+  | 'crowded'; // There was no free connection, although the database is answering other transactions.
 
 export interface Result {
   readonly kind: Kind;

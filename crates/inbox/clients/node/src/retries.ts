@@ -9,6 +9,7 @@ import { describeOutage } from './reporter';
 import { backoffMs } from './retry';
 import type { Runner } from './runner';
 import { untraced } from './tracing';
+import { CrowdedError } from './watch';
 
 const POLL_MS = 1000;
 
@@ -34,7 +35,7 @@ export class Retries<T> {
         return job;
       });
       if (result === 'idle') break;
-      if (result === 'slow') await this.runner.calls.watchdog.beat();
+      if (result === 'slow') await this.runner.calls.heartbeats.lookForFrozen();
       if (typeof result !== 'string') {
         await this.finish(result, handler, signal);
         count++;
@@ -78,6 +79,10 @@ export class Retries<T> {
       this.runner.reporter.health?.clear('polling');
       return result;
     } catch (error) {
+      if (error instanceof CrowdedError) {
+        this.runner.reporter.health?.clear('polling');
+        return 'idle';
+      }
       this.failures++;
       this.runner.reporter.warn(`cannot look for deferred messages, retrying: ${describeOutage(error)}`);
       this.runner.reporter.health?.set('polling', describeOutage(error));

@@ -14,8 +14,8 @@ import { describeOutage, Reporter } from './reporter';
 import type { Result } from './result';
 import { Retries } from './retries';
 import { jittered } from './retry';
-import type { Source } from './session';
 import { Failures, type Store } from './store';
+import { CrowdedError, type Source } from './watch';
 
 const LOCK_TIMEOUT = '55P03';
 
@@ -131,6 +131,7 @@ export class Runner<T> {
 }
 
 function unsaved(error: unknown): Result {
+  if (error instanceof CrowdedError) return { kind: 'crowded', text: error.message, error };
   const isLocked = sqlstate(error) === LOCK_TIMEOUT || isConflict(error);
   return { kind: isLocked ? 'locked' : 'outage', text: describeOutage(error), error };
 }

@@ -48,11 +48,20 @@ export class Scheduler<J extends Job> {
   }
 
   /**
-   * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have begun
-   * keeps an outage from using up their deliveries.
+   * Forgets the jobs of an ended subscription, which RabbitMQ delivers again.
+   *
+   * A job stays while it is running or has something to record. It also stays during a problem, so that the loop
+   * subscribes again only when it can work, and an outage uses up one delivery.
    */
-  dropUntried(): void {
-    for (const job of this.jobs) if (!job.tried && !job.running) this.jobs.delete(job);
+  dropReturnedJobs(): void {
+    const dropped = new Set();
+    for (const job of this.jobs) {
+      const isUnfinished = job.step.problem || job.step.action !== 'wait' || job.noted;
+      if (job.running || (isUnfinished && !dropped.has(job.key))) continue;
+      dropped.add(job.key);
+      this.jobs.delete(job);
+    }
+    this.full &&= [...this.jobs].some(isFull);
   }
 
   /** Returns the jobs for one transaction, or the milliseconds after which there may be some. */

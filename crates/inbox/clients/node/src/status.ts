@@ -15,7 +15,7 @@ export class Status {
 
 /**
  * The first of these that applies is reported. Two others are reported as `database`: `polling` is an error while
- * looking for retries, and `silence` means that a running transaction or its heartbeats get no answer.
+ * looking for retries, and `silence` means that the watchdog has found a transaction overdue.
  */
 const PROBLEMS = [
   'stopped',
@@ -30,9 +30,15 @@ const PROBLEMS = [
 
 export type Problem = (typeof PROBLEMS)[number];
 
+function reasonOf(problem?: Problem): Status['reason'] {
+  return problem === 'polling' || problem === 'silence' ? 'database' : problem;
+}
+
 /** The current problems of a loop. Each is cleared by the code that has set it. */
 export class Health {
   private readonly problems = new Map<Problem, string>();
+  /** Since when the database has been unusable without a break. */
+  private unableSince?: number;
 
   constructor(
     private readonly status: Status,
@@ -42,7 +48,14 @@ export class Health {
     this.set('starting', '');
   }
 
-  set(problem: Problem, detail: string): void {
+  get unableMs(): number {
+    return this.unableSince === undefined ? 0 : performance.now() - this.unableSince;
+  }
+
+  /** @param lastedMs For how long a problem with the database has already existed. */
+  set(problem: Problem, detail: string, lastedMs = 0): void {
+    if (reasonOf(problem) === 'database')
+      this.unableSince = performance.now() - Math.max(lastedMs, this.unableMs);
     this.problems.set(problem, detail.replace(/(:\/\/[^\s:/]*:)\S*@/g, '$1***@').replace(/\s+/g, ' '));
     this.publish();
   }
@@ -53,7 +66,8 @@ export class Health {
 
   private publish(): void {
     const first = PROBLEMS.find((problem) => this.problems.has(problem));
-    const reason = first === 'polling' || first === 'silence' ? 'database' : first;
+    const reason = reasonOf(first);
+    if (reason !== 'database') this.unableSince = undefined;
     const current: Status = { ready: !first, reason, detail: (first && this.problems.get(first)) ?? '' };
     Object.assign(this.status, current);
     this.metrics?.setConnected(current.ready || reason === 'parking' || reason === 'full');

@@ -17,6 +17,9 @@ const RECORD_FAILURE = `select attempts || ' ' || extract(epoch from first_faile
 const SET_BASELINE =
   'select postrider.inbox_set_baseline($1::text, $2::text, $3::text, $4::text::bigint, $5::text)::text';
 
+/** For the calls that need the locks of a handler's transaction, which may hang in another process. */
+export const IMPATIENT = { isImpatient: true };
+
 export const STRANDED = 'select postrider.inbox_stranded($1::text, $2::text)';
 
 export abstract class Store<T> {
@@ -62,7 +65,10 @@ export abstract class Store<T> {
     if (!position) return;
     const values = [consumer, usableId(job.message), position.aggregate, position.seq, source ?? ''];
     try {
-      await this.calls.fallbacks.optional('inbox_set_baseline', this.calls.call([SET_BASELINE, values]));
+      await this.calls.fallbacks.optional(
+        'inbox_set_baseline',
+        this.calls.call([SET_BASELINE, values], IMPATIENT),
+      );
     } catch (error) {
       if (!isAboutTheMessage(error)) throw error;
     }
@@ -91,7 +97,7 @@ export class Failures<T> extends Store<T> {
     ];
     const text = job.step.cause?.text ?? '';
     try {
-      const counted = await this.calls.callWithContent(record(text), record(asAscii(text)));
+      const counted = await this.calls.callWithContent([record(text), record(asAscii(text))], IMPATIENT);
       job.noted = false;
       return counted ? { kind: 'counted', ...parseCount(...counted.split(' ')) } : { kind: 'handled' };
     } catch (error) {
@@ -105,10 +111,13 @@ export class Failures<T> extends Store<T> {
   }
 
   protected start({ consumer, id, source }: Claim, alone: boolean): Promise<string> {
-    const call = this.calls.call([
-      `${START} from postrider.inbox_start_attempt($1::text, $2::text, ${this.attempts}, ${alone}, $3::text)`,
-      [consumer, id, source],
-    ]);
+    const call = this.calls.call(
+      [
+        `${START} from postrider.inbox_start_attempt($1::text, $2::text, ${this.attempts}, ${alone}, $3::text)`,
+        [consumer, id, source],
+      ],
+      IMPATIENT,
+    );
     return this.calls.fallbacks.optional('inbox_start_attempt', call);
   }
 }

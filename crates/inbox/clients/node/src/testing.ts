@@ -4,11 +4,11 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { ClientBase, Pool } from 'pg';
 import type { Handler } from './attempt';
-import { type Database, fetch, isMissingInbox, sqlstate } from './database';
+import { type Database, fetch, isMissingInbox, nestedAdapters, sqlstate } from './database';
 import { unexpected } from './errors';
 import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type Properties } from './inbox';
 import { Job } from './job';
-import { asQueryable, nestedAdapters, type Transaction } from './orms';
+import { asQueryable, type Transaction } from './orms';
 import { Runner } from './runner';
 import { describeNested } from './values';
 

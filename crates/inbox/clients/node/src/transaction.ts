@@ -3,7 +3,7 @@
 import { fetch, Pipelined, type Queryable, sqlstate } from './database';
 import { type Claim, declareClaims, type Outcome } from './inbox';
 import type { Job } from './job';
-import type { Session } from './session';
+import type { Watch } from './watch';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 // library's transaction, so they also reveal that a handler has replaced it.
@@ -29,15 +29,15 @@ export const ROLLBACK = new Error('rolled back by the inbox');
  * short call whose client has gone silent, but a handler may be idle for any time.
  */
 export function setup(
-  { number }: Session,
+  { number }: Watch,
   timeoutMs: number,
   purpose: 'call' | 'handler',
-  readCommitted = true,
+  { readCommitted = true, lockTimeoutMs = 0 } = {},
 ): [string, string] {
   return [
     `set transaction ${readCommitted ? 'isolation level read committed ' : ''}read write`,
     `select set_config('statement_timeout', '${timeoutMs}', true) as a,
-      set_config('lock_timeout', '0', true) as b,
+      set_config('lock_timeout', '${lockTimeoutMs}', true) as b,
       set_config('idle_in_transaction_session_timeout', '${purpose === 'call' ? '20s' : '0'}', true) as c,
       pg_advisory_xact_lock_shared(1886352244, ${number})::text as d`,
   ];
@@ -66,41 +66,44 @@ export class Progress {
  * is committed. After a handler's failure, this sets `progress.failure` and throws `ROLLBACK`.
  */
 export async function handleAll(
-  sql: Queryable,
+  watch: Watch,
   jobs: Job[],
   claimOf: (job: Job) => Claim,
   handle: (job: Job) => Promise<unknown>,
   progress: Progress,
   signal?: AbortSignal,
 ): Promise<void> {
+  const sql = watch.sql as Queryable;
   let inHandler = false;
   try {
-    for (const job of jobs.slice(0, 1 + (await prepareClaims(sql, jobs.slice(1), claimOf)))) {
+    for (const job of jobs.slice(0, 1 + (await prepareClaims(watch, jobs.slice(1), claimOf)))) {
       if (job !== jobs[0]) {
         if (signal?.aborted) break;
         job.tried = true;
-        const verdict = await fetch(sql, [CLAIM_NEXT]);
+        const verdict = await watch.fetch([CLAIM_NEXT]);
         if (verdict === 'early' || verdict === 'mismatch' || verdict === 'defer') break;
         progress.verdicts.push(verdict as Outcome);
       }
       if (progress.verdicts.at(-1) === 'process') {
         inHandler = true;
-        await handle(job);
+        await watch.handle(() => handle(job));
         inHandler = false;
       }
     }
-    await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : fetch(sql, [RELEASE_GUARD]));
+    watch.proceed('commit');
+    await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : watch.fetch([RELEASE_GUARD]));
   } catch (cause) {
     // The statement after a handler fails like this if the handler has broken or ended the transaction.
     const blamed = inHandler || ['', '25P02', '34000'].includes(sqlstate(cause));
     if (!blamed || progress.verdicts.at(-1) !== 'process') throw cause;
+    watch.begin('library');
     progress.failure = { cause, state: await examine(sql, progress.oneCall, cause) };
     throw ROLLBACK;
   }
 }
 
 /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-async function prepareClaims(sql: Queryable, jobs: Job[], claimOf: (job: Job) => Claim): Promise<number> {
+async function prepareClaims(watch: Watch, jobs: Job[], claimOf: (job: Job) => Claim): Promise<number> {
   const claims: Claim[] = [];
   try {
     for (const job of jobs) claims.push(claimOf(job));
@@ -109,7 +112,7 @@ async function prepareClaims(sql: Queryable, jobs: Job[], claimOf: (job: Job) =>
   }
   if (jobs[0] && claims.length > 0) {
     jobs[0].tried = true; // From here on, an error may concern any message of the batch.
-    await fetch(sql, declareClaims(claims));
+    await watch.fetch(declareClaims(claims));
   }
   return claims.length;
 }

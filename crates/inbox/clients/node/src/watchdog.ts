@@ -1,210 +1,253 @@
 /**
- * Gives every wait for the database a deadline.
+ * Watches every wait for the database, with one timer for all transactions.
  *
- * A transaction is overdue if it has waited for the statement timeout and a margin without a sign of life. Traffic
- * on its socket is such a sign, and so is a heartbeat that finds the server working for it. An overdue wait of the
- * library is ended at once. A handler may have raised its timeout, so its wait is ended only if heartbeats confirm
- * that no answer will come.
+ * The rules are in judge.ts. This module collects what they need to know, and carries out their verdicts.
  */
 
-import { fetch, isStandby, type Queryable, sqlstate } from './database';
+import { isRefusal, isStandby } from './database';
 import { describe } from './errors';
-import type { Activity, Heartbeat } from './heartbeat';
+import { judge, mustResign, type Phase } from './judge';
 import type { Reporter } from './reporter';
-import { DeadlineError, Session, type Source } from './session';
-import { untraced } from './tracing';
+import { Clock, CrowdedError, DeadlineError, type Source, Watch } from './watch';
 
-/** Time is counted in ticks, so that a blocked event loop is not mistaken for a silent server. */
 const TICK_MS = 250;
-const MARGIN_MS = 5000;
-/** Stands in for a statement timeout of 0. Heartbeats keep a longer statement alive. */
+/** The time by which a deadline exceeds the statement timeout. */
+const GRACE_MS = 5000;
+/** Stands in for a statement timeout of 0. */
 const DEFAULT_TIMEOUT_MS = 30_000;
 /** A transaction gets heartbeats from this age on. */
 const SLOW_MS = 1000;
 /** postrider.inbox_heartbeat allows 20 seconds, which is enough for a second try after a missed deadline. */
 const HEARTBEAT_MS = 3000;
 const HEARTBEAT_DEADLINE_MS = 10_000;
+/** The time without a transaction after which the timer ends. No pause in an outage is as long. */
+const IDLE_MS = 7000;
+/** Limits the list during a long outage. Heartbeats take the other sessions for frozen if they block anything. */
+const MOST_ABANDONED = 1000;
 
+const OVERDUE = 'the database has not answered in time';
+const NO_STANDBY = 'a commit is waiting for a synchronous standby';
+
+/** Closes the caller's own connection, for a driver whose socket the library cannot reach. */
 const LEAVE_STANDBY = 'select pg_terminate_backend(pg_backend_pid()) where pg_is_in_recovery()';
 
-export type Work<T> = (transaction: T, sql: Queryable, session: Session) => Promise<void>;
+export type Work<T> = (transaction: T, watch: Watch) => Promise<void>;
 
 export class Watchdog<T> {
-  /** Is called for a wait that the library cannot end. Another process may be able to work meanwhile. */
-  onStuck?: (error: DeadlineError) => void;
+  /** The numbers of aborted transactions, whose sessions may still hold locks. */
+  readonly abandoned = new Set<number>();
   private readonly deadlineMs: number;
-  private readonly sessions = new Set<Session>();
-  private readonly heartbeats = new WeakSet<Session>();
+  private readonly clock = new Clock();
+  private readonly open = new Set<Watch>();
   private timer?: NodeJS.Timeout;
-  private sinceBeatMs = 0;
-  private beating?: Promise<void>;
-  /** How many heartbeats in a row have failed, and the last error if it shows an outage. */
-  private failedBeats = 0;
-  private outage?: string;
+  private idleMs = 0;
+  private isClosed = false;
+  private isBeating = false;
+  private nextBeatMs = 0;
+  /** The number of answers at the time of the problem that the status shows, if there is one. */
+  private reportedAt?: number;
 
+  /** @param beat Sends one round of heartbeats, and never rejects. */
   constructor(
     private readonly source: Source<T>,
-    statementTimeoutMs: number,
-    private readonly heartbeat: Heartbeat,
+    private readonly statementTimeoutMs: number,
+    private readonly beat: () => Promise<void>,
     private readonly reporter: Reporter,
     private readonly signal?: AbortSignal,
   ) {
-    this.deadlineMs = (statementTimeoutMs || DEFAULT_TIMEOUT_MS) + MARGIN_MS;
+    this.deadlineMs = (statementTimeoutMs || DEFAULT_TIMEOUT_MS) + GRACE_MS;
   }
 
-  /** Runs `work` in a transaction. Rejects with `DeadlineError` if the database stops answering. */
+  /** Rejects with `CrowdedError` or `DeadlineError` in place of the errors that follow from those causes. */
   async transact(work: Work<T>): Promise<void> {
+    this.isClosed = false;
     let keepsStandby = false;
     try {
-      await this.watch(this.source, false, (transaction, sql, session) =>
-        work(transaction, sql, session).catch((error) => {
-          if (isStandby(error) && session.connection) session.end(error);
+      await this.watch(this.source, false, (transaction, watch) =>
+        work(transaction, watch).catch((error) => {
+          if (isStandby(error) && watch.connection) watch.end(error);
           else keepsStandby = isStandby(error);
           throw error;
         }),
       );
     } catch (error) {
       // Every pool discards a connection that the server has closed.
-      const leave: Work<T> = async (_, sql) => void (await fetch(sql, [LEAVE_STANDBY]));
-      if (keepsStandby) await this.watch(this.source, false, leave).catch(() => {});
+      const leave: Work<T> = async (_, watch) => void (await watch.fetch([LEAVE_STANDBY]));
+      if (keepsStandby) await this.watch(this.source, true, leave).catch(() => {});
       throw error;
     }
   }
 
-  /** Shows that this process is alive, examines its slow transactions, and ends the sessions of a frozen one. */
-  beat(): Promise<void> {
-    this.beating ??= untraced(() => this.examine()).finally(() => {
-      this.beating = undefined;
-    });
-    return this.beating;
+  /** Runs a transaction of the heartbeats, outside the pool if slow transactions have filled that. */
+  async transactHeartbeat(work: Work<unknown>): Promise<void> {
+    if (this.isClosed) return;
+    const silent = this.slow().find(({ waitedMs, phase }) => waitedMs > 0 || phase === 'handler');
+    await this.watch<unknown>(silent?.connection?.spare?.() ?? this.source, true, work);
   }
 
-  private watch<U>(source: Source<U>, isHeartbeat: boolean, work: Work<U>): Promise<void> {
-    return new Promise((resolve, reject) => {
-      const deadlineMs = Math.min(this.deadlineMs, isHeartbeat ? HEARTBEAT_DEADLINE_MS : Infinity);
-      const session = new Session(deadlineMs, reject);
-      this.sessions.add(session);
-      if (isHeartbeat) this.heartbeats.add(session);
-      this.timer ??= setInterval(() => this.tick(), TICK_MS).unref();
-      this.run(source, session, work).then(resolve, reject);
-    });
+  /** The transactions that the process still stands behind. */
+  live(): Watch[] {
+    return [...this.open].filter((watch) => !watch.isHeartbeat && !watch.isAborted);
   }
 
-  private async run<U>(source: Source<U>, session: Session, work: Work<U>): Promise<void> {
+  /** The transactions that need heartbeats. */
+  slow(): Watch[] {
+    return this.live().filter((watch) => watch.ageMs > SLOW_MS && watch.isConnected);
+  }
+
+  /** Keeps a loop from subscribing while one of its transactions is overdue. */
+  throwIfInTrouble(): void {
+    if (this.isInTrouble) throw new DeadlineError(`${OVERDUE}, so the queue is left to other consumers`);
+  }
+
+  /** Returns why a loop must give up its subscription, if it must. `holds` is whether it has any deliveries. */
+  reasonToResign(holds: boolean): DeadlineError | undefined {
+    const { health } = this.reporter;
+    if (!health || !mustResign(health.unableMs, this.deadlineMs, holds)) return undefined;
+    return new DeadlineError('the database cannot be used, so the queue is left to other consumers');
+  }
+
+  /** Ends the heartbeats, which must not open a connection after the pool was closed. */
+  close(): void {
+    this.isClosed = true;
+    this.abandoned.clear();
+  }
+
+  private get isInTrouble(): boolean {
+    return [...this.open].some((watch) => watch.isInTrouble);
+  }
+
+  private async watch<U>(source: Source<U>, isHeartbeat: boolean, work: Work<U>): Promise<void> {
+    const deadlineMs = Math.min(this.deadlineMs, isHeartbeat ? HEARTBEAT_DEADLINE_MS : Infinity);
+    let abandon: (error: unknown) => void;
+    const watch = new Watch(this.clock, isHeartbeat, deadlineMs, (error) => abandon(error));
+    this.open.add(watch);
+    this.timer ??= setInterval(() => this.tick(), TICK_MS).unref();
     try {
-      await source(async (transaction, sql) => {
-        session.begin(sql);
-        try {
-          await work(transaction, sql, session);
-        } finally {
-          session.isInWork = false;
-        }
-      }, session);
+      await new Promise((resolve, reject) => {
+        abandon = reject;
+        run(source, watch, work).then(resolve, reject);
+      });
     } catch (error) {
-      if (!session.failure) this.cleanUp(session, error);
-      throw session.failure ?? error;
+      if (!watch.failure) discardIfDead(watch);
+      const cause = watch.failure ?? error;
+      const isCrowded = watch.phase === 'starting' && isRefusal(cause) && this.isAnswered(watch);
+      throw isCrowded ? new CrowdedError(describe(cause)) : cause;
     } finally {
-      this.sessions.delete(session);
-    }
-  }
-
-  /** An ORM or its pool can reach a time limit of its own first, and then keeps the dead connection. */
-  private cleanUp(session: Session, error: unknown): void {
-    if (session.connection) {
-      if (!session.hasBegun || (session.awaitsAnswer && session.silentMs >= SLOW_MS))
-        session.connection.discard();
-    } else if (session.phase === 'starting' && session.silentMs >= MARGIN_MS) {
-      this.reportStuck(session, new DeadlineError(describe(error)));
+      this.open.delete(watch);
+      if (!isHeartbeat) this.idleMs = 0;
+      this.clearIfRecovered();
     }
   }
 
   private tick(): void {
-    for (const session of this.sessions) session.tick(TICK_MS);
-    const handlers = [...this.sessions].filter(({ phase }) => phase === 'handler');
-    const working = this.outage ? [] : handlers.filter(({ isOverdue }) => !isOverdue);
-    for (const session of this.sessions) {
-      // In a small pool, a transaction has to wait until the handler of an earlier one returns its connection.
-      const isQueued = session.phase === 'starting' && working.some(({ ageMs }) => ageMs >= session.ageMs);
-      if (isQueued && !this.heartbeats.has(session)) session.alive();
-      if (!session.isOverdue) continue;
-      if (session.phase !== 'handler' || session.misses >= 2 || this.signal?.aborted) this.end(session);
-    }
-    const isSlow = this.slowSessions().length > 0;
-    if (!isSlow) [this.failedBeats, this.outage] = [0, undefined];
-    this.updateStatus(handlers.find(({ isOverdue, failure }) => isOverdue && !failure));
-    this.sinceBeatMs += TICK_MS;
-    if (isSlow && this.sinceBeatMs >= HEARTBEAT_MS) this.beat();
-    if (this.sessions.size === 0) {
+    this.clock.nowMs += TICK_MS;
+    this.idleMs += TICK_MS;
+    if (this.open.size === 0 && this.idleMs > IDLE_MS) {
       clearInterval(this.timer);
-      this.timer = undefined;
+      [this.timer, this.reportedAt] = [undefined, undefined];
+      this.abandoned.clear();
+      this.reporter.health?.clear('silence');
+      return;
     }
+    // The signs of life of each transaction count for the verdicts on the others.
+    for (const watch of this.open) watch.look();
+    for (const watch of this.open) this.examine(watch);
+    this.clearIfRecovered();
+    this.beatIfDue();
   }
 
-  private updateStatus(overdue?: Session): void {
-    const keepsFailing = this.failedBeats >= 2;
-    const problem = overdue ? silence(overdue).message : keepsFailing && this.outage;
-    if (problem) this.reporter.health?.set('silence', problem);
-    else this.reporter.health?.clear('silence');
-    if (overdue && keepsFailing) this.reportStuck(overdue, silence(overdue));
+  private examine(watch: Watch): void {
+    const [phase, answered, { waiting }, { seen }] = [
+      this.phaseOf(watch),
+      this.isAnswered(watch),
+      watch,
+      watch.wait,
+    ];
+    const late = watch.waitedMs > (watch.isAborted ? GRACE_MS : watch.deadlineMs);
+    let verdict = judge({ phase, late, seen, waiting, traffic: watch.connection !== undefined, answered });
+    // A shutdown does not wait for evidence.
+    if (late && this.signal?.aborted && !watch.isAborted) verdict = 'abort';
+    const isCrowded = phase === 'starting' && answered;
+    if (verdict === 'unready') this.report(watch, seen.at(-1) === 'committing' ? NO_STANDBY : OVERDUE);
+    else if (verdict === 'abort' && phase !== 'heartbeat' && !isCrowded) this.report(watch, silence(watch));
+    else if (phase !== 'aborted') watch.isInTrouble &&= watch.isAborted && !answered;
+    if (verdict === 'abort') this.abort(watch);
   }
 
-  private slowSessions(): Session[] {
-    return [...this.sessions].filter((it) => it.hasBegun && it.ageMs > SLOW_MS && !this.heartbeats.has(it));
+  private phaseOf({ isHeartbeat, isAborted, phase }: Watch): Phase {
+    if (isHeartbeat) return 'heartbeat';
+    if (isAborted && phase !== 'starting') return 'aborted';
+    // Without a statement timeout, a statement of the library can take any time, like a commit.
+    return phase === 'library' && this.statementTimeoutMs === 0 ? 'commit' : phase;
   }
 
-  private async examine(): Promise<void> {
-    this.sinceBeatMs = 0;
-    const slow = this.slowSessions();
-    const spare = slow.find(({ silentMs }) => silentMs > 0)?.connection?.spare?.();
-    const source: Source<unknown> = spare ?? this.source;
-    const mayLackRoom = !spare && slow.some(({ connection }) => !connection || connection.spare?.());
-    try {
-      const activities = await this.heartbeat.send(slow, (work) => this.watch(source, true, work));
-      [this.failedBeats, this.outage] = [0, undefined];
-      for (const session of slow) {
-        if (this.sessions.has(session)) this.judge(session, activities[session.number]);
-      }
-    } catch (error) {
-      this.failedBeats++;
-      this.outage = mayLackRoom || sqlstate(error) ? undefined : describe(error);
-      this.reporter.warn(`cannot check for frozen consumers: ${describe(error)}`);
+  /** Whether the loop is working although this transaction gets no answer. */
+  private isAnswered(watch: Watch): boolean {
+    const { nowMs, answers, answeredAtMs } = this.clock;
+    if (watch.isHeartbeat || answers === 0 || nowMs - answeredAtMs > this.deadlineMs / 2) return false;
+    return (
+      answers > watch.earlierAnswers || this.live().some((it) => it !== watch && it.phase !== 'starting')
+    );
+  }
+
+  private abort(watch: Watch): void {
+    if (watch.isAborted) {
+      // Closing the socket has not ended the wait. No handler is running, so the caller can go on.
+      watch.abandon(watch.failure);
+      return;
     }
-  }
-
-  /** `activity` is undefined if no session of the server holds the transaction's lock. */
-  private judge(session: Session, activity?: Activity): void {
-    if (activity === 'working' || (activity === 'hidden' && session.phase === 'handler')) {
-      session.alive();
-    } else if (session.isWaiting) {
-      session.misses++;
-      // A transaction that the handler has aborted or ended has no lock either.
-      const isOpen =
-        session.phase === 'handler' && session.connection?.client.getTransactionStatus?.() === 'T';
-      if (!activity && isOpen && session.misses >= 2 && session.silentMs >= MARGIN_MS) this.end(session);
-    } else if (!session.connection && (!activity || session.silentMs > session.deadlineMs)) {
-      session.probe();
+    if (watch.isConnected && !watch.isHeartbeat && this.abandoned.size < MOST_ABANDONED) {
+      this.abandoned.add(watch.number);
     }
+    watch.end(new DeadlineError(silence(watch)));
   }
 
-  private end(session: Session): void {
-    const error = silence(session);
-    this.sessions.delete(session);
-    if (session.hasBegun) this.heartbeat.abandon(session);
-    // The handler may take a long time to return the error.
-    if (session.phase === 'handler') this.reporter.health?.set('database', error.message);
-    if (!session.connection) this.reportStuck(session, error);
-    session.end(error);
+  private beatIfDue(): void {
+    if (this.isBeating || this.clock.nowMs < this.nextBeatMs) return;
+    if (this.abandoned.size === 0 && this.slow().length === 0) return;
+    this.isBeating = true;
+    this.beat().finally(() => {
+      [this.isBeating, this.nextBeatMs] = [false, this.clock.nowMs + HEARTBEAT_MS];
+    });
   }
 
-  private reportStuck(session: Session, error: DeadlineError): void {
-    if (!this.heartbeats.has(session)) this.onStuck?.(error);
+  private report(watch: Watch, problem: string): void {
+    watch.isInTrouble = true;
+    this.reportedAt = this.clock.answers;
+    this.reporter.health?.set('silence', problem, this.deadlineMs);
+  }
+
+  private clearIfRecovered(): void {
+    if (this.reportedAt === undefined || this.reportedAt === this.clock.answers || this.isInTrouble) return;
+    this.reportedAt = undefined;
+    this.reporter.health?.clear('silence');
   }
 }
 
-function silence({ phase }: Session): DeadlineError {
-  return new DeadlineError(
-    phase === 'starting'
-      ? 'the pool has not supplied a working database connection in time'
-      : 'the database connection has stopped answering',
-  );
+async function run<T>(source: Source<T>, watch: Watch, work: Work<T>): Promise<void> {
+  await source(async (transaction, sql) => {
+    [watch.sql, watch.isInWork] = [sql, true];
+    try {
+      watch.proceed('starting');
+      await work(transaction, watch);
+      watch.proceed('commit');
+    } catch (error) {
+      watch.begin(watch.phase === 'starting' ? 'starting' : 'library');
+      throw error;
+    } finally {
+      watch.isInWork = false;
+    }
+  }, watch);
+}
+
+/** An ORM or its pool can reach a time limit of its own first, and then keeps the dead connection. */
+function discardIfDead({ connection, isConnected, waiting, waitedMs }: Watch): void {
+  if (!isConnected || (waiting === 'yes' && waitedMs >= SLOW_MS)) connection?.discard();
+}
+
+function silence({ isConnected, connection }: Watch): string {
+  return isConnected || connection
+    ? 'the database connection has stopped answering'
+    : 'the pool has not supplied a working database connection in time';
 }

@@ -171,7 +171,11 @@ test('a processor works in the transaction of a test, and a loop refuses it', as
 
     const processor = new Processor('nested', nested);
     const increment = (_, inner) => query(inner, 'update report set counter = counter + 1 returning id');
-    const fail = (_, inner) => increment(_, inner).then(() => Promise.reject(new Error('down')));
+    // A handler as slow as this one would otherwise get heartbeats.
+    const fail = (_, inner) =>
+      increment(_, inner)
+        .then(() => sleep(1600))
+        .then(() => Promise.reject(new Error('down')));
     assert.equal(await processor.process(message('failing'), fail), 'deferred');
     await query(
       tx,

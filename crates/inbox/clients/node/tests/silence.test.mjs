@@ -74,6 +74,8 @@ function scenario(name, source, max, run) {
     } finally {
       clearTimeout(timer);
       await processor.close();
+      // A heartbeat may still be waiting for the pool. A silenced connection never returns, so this is not awaited.
+      pool.end();
       for (const client of clients) client.connection.stream.destroy();
     }
   });
@@ -115,6 +117,15 @@ describe('deadlines', { concurrency: true }, () => {
       await assert.rejects(processor.process(message, handler), /division by zero/);
     });
   }
+
+  scenario('a handler that nobody can observe is not ended', 'other driver', 1, async (processor) => {
+    let calls = 0;
+    await processor.process(message, async (_, client) => {
+      assert.equal(++calls, 1);
+      await client.query('set local statement_timeout = 0');
+      await client.query('select pg_sleep($1)', [SLOW_SECONDS]);
+    });
+  });
 
   scenario('a repeated transaction is watched too', 'pg pool that repeats', 3, async (processor) => {
     let calls = 0;

@@ -1,0 +1,25 @@
+// Runs the watchdog's table, which all libraries share. It needs no server.
+
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { test } from 'node:test';
+import { OBSERVE, TERMINATE } from '../dist/heartbeats.js';
+import { judge, mustResign } from '../dist/judge.js';
+
+const table = JSON.parse(readFileSync(new URL('../../../tests/watchdog.json', import.meta.url)));
+const DEADLINE_MS = 35_000;
+
+for (const row of table.judge) {
+  for (const phase of row.phases) {
+    const situation = { waiting: 'yes', traffic: true, answered: false, ...row, phase };
+    test(`${row.name} (${phase})`, () => assert.equal(judge(situation), row.expect));
+  }
+}
+
+for (const { name, unable_s: seconds, holds, expect } of table.resign) {
+  test(name, () => assert.equal(mustResign(seconds * 1000, DEADLINE_MS, holds), expect));
+}
+
+test('the statements are those of all libraries', () => {
+  assert.deepEqual([OBSERVE, TERMINATE], [table.observe.join('\n'), table.terminate.join('\n')]);
+});
