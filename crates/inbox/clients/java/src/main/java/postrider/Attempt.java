@@ -11,9 +11,8 @@ import java.util.List;
 import java.util.UUID;
 import java.util.function.BooleanSupplier;
 import java.util.stream.IntStream;
+import postrider.Progress.JobResult;
 import postrider.Progress.Rollback;
-import postrider.Progress.State;
-import postrider.RejectedException.Reason;
 import postrider.Result.Kind;
 
 /**
@@ -29,14 +28,10 @@ final class Attempt {
     private static final String INTERFERENCE = "55P03|57014|42P07";
 
     private static final String CONTENDED = "another transaction holds this message or its aggregate";
-    private static final String ENDED =
-            "the handler committed or rolled back, and may have written outside the transaction: ";
 
     /** These results leave no row in the inbox that would replace the note of a started attempt. */
     private static final List<Kind> UNCLAIMED =
             List.of(Kind.STALE, Kind.EARLY, Kind.MISMATCH, Kind.INVALID, Kind.CONTENDED);
-
-    record JobResult(Job job, Result result) {}
 
     /** Whether the loop has several workers, or the processor has had concurrent callers. */
     volatile boolean hasWorkers;
@@ -66,13 +61,14 @@ final class Attempt {
     List<JobResult> run(List<Job> jobs, Handler handler, Store store) throws InterruptedException {
         var first = jobs.get(0);
         long started = System.nanoTime();
+        var progress = new Progress();
         List<JobResult> results;
         try {
-            results = handle(jobs, handler, store);
+            results = handle(jobs, handler, store, progress);
         } catch (Exception error) {
             results = List.of(new JobResult(first, beforeHandler(error, store)));
         }
-        long nanos = (System.nanoTime() - started) / jobs.stream().filter(job -> job.tried).count();
+        long nanos = (System.nanoTime() - started) / Math.max(1, progress.verdicts.size());
         jobs.forEach(job -> job.nanos = nanos);
         var result = results.isEmpty() ? Result.NONE : results.get(0).result();
         if (result.kind() == Kind.CONFLICT && jobs.size() > 1) {
@@ -88,7 +84,7 @@ final class Attempt {
     }
 
     /** Claims, handles and commits. Throws if it has not reached a handler, or was interrupted. */
-    private List<JobResult> handle(List<Job> jobs, Handler handler, Store store) throws Exception {
+    private List<JobResult> handle(List<Job> jobs, Handler handler, Store store, Progress progress) throws Exception {
         var first = jobs.get(0);
         var claim = claim(first, store);
         boolean isConcurrent = hasWorkers || store.inOrder(); // Retries run beside even a single worker.
@@ -101,7 +97,6 @@ final class Attempt {
         // With a copy, the handler sees the same at every attempt, and cannot change what is stored.
         Handler observed = (message, connection) ->
                 reporter.observe(handler, store.inOrder() ? StoredProperties.copy(message) : message, connection);
-        var progress = new Progress();
         boolean committed = false;
         try {
             boolean takesTurn = jobs.size() > 1 && turnsUntil - System.nanoTime() > 0;
@@ -116,36 +111,35 @@ final class Attempt {
             throw outage;
         } catch (Exception error) {
             if (progress.failure == null) {
-                if (jobs.size() > 1 && jobs.get(1).tried) {
-                    throwIfInterrupted(error);
-                    split(first, error);
-                    return List.of();
+                switch (progress.suspect) {
+                    case HANDLER -> progress.commitFailed(first, error);
+                    case BATCH -> {
+                        throwIfInterrupted(error);
+                        split(first, error);
+                        return List.of();
+                    }
+                    default -> throw error;
                 }
-                if (!progress.verdicts.contains(Verdict.PROCESS)) {
-                    throw error;
-                }
-                progress.failure = error; // The commit failed.
-                progress.state = Query.isDisconnection(error) ? State.LOST : State.OPEN;
             }
         }
         if (progress.failure != null) {
-            return blame(jobs, progress);
+            return blame(progress.failure, first);
         }
         return IntStream.range(0, committed ? progress.verdicts.size() : 0)
                 .mapToObj(i -> new JobResult(jobs.get(i), new Result(Kind.valueOf(progress.verdicts.get(i).name()))))
                 .toList();
     }
 
-    /** Attributes a failure to the last claimed job, unless an earlier handler of the batch may have caused it. */
-    private List<JobResult> blame(List<Job> jobs, Progress progress) throws InterruptedException {
-        var job = jobs.get(progress.verdicts.size() - 1);
-        var result = afterHandler(progress.failure, progress.state);
+    /** Returns the failure, unless an earlier handler of the batch may have caused it. */
+    private List<JobResult> blame(JobResult failure, Job first) throws InterruptedException {
+        var result = failure.result();
+        throwIfInterrupted(result.error());
         boolean mayBeInnocent = result.kind() == Kind.FAILED && Query.sqlState(result.error()).matches(INTERFERENCE);
-        if (job != jobs.get(0) && mayBeInnocent) {
-            split(job, result.error());
+        if (failure.job() != first && mayBeInnocent) {
+            split(failure.job(), result.error());
             return List.of();
         }
-        return List.of(new JobResult(job, result));
+        return List.of(failure);
     }
 
     /** Throws {@link RejectedException} if the message cannot be claimed. */
@@ -170,10 +164,7 @@ final class Attempt {
             calls.transact((connection, watch) -> {
                 var verdict = Calls.start(connection, watch, setup, claim.query())[0];
                 reporter.databaseWorks();
-                // An implementation of Transactions may repeat the transaction by itself.
-                progress.verdicts.clear();
-                progress.failure = null;
-                progress.verdicts.add(Verdict.parse(verdict));
+                progress.start(verdict);
                 work.run(connection, watch);
             });
             return true;
@@ -233,23 +224,5 @@ final class Attempt {
             throwIfInterrupted(error);
             return false;
         }
-    }
-
-    /** Classifies an error of the handler or the commit. */
-    private static Result afterHandler(Throwable error, State state) throws InterruptedException {
-        throwIfInterrupted(error);
-        var text = Query.describe(error);
-        if (state == State.ENDED) {
-            // Another attempt could repeat what the handler wrote outside the transaction.
-            // This overrides the reason of a rejection that the handler has thrown.
-            var cause = error instanceof RejectedException ? new IllegalStateException(text, error) : error;
-            return new Result(Kind.POISON, ENDED + text, cause);
-        } else if (state == State.LOST) {
-            return new Result(Kind.LOST, text, error);
-        } else if (error instanceof RejectedException own) {
-            boolean isFinal = own.reason() == Reason.POISON || own.reason() == Reason.MISMATCH;
-            return new Result(isFinal ? Kind.POISON : Kind.FAILED, text, error);
-        }
-        return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.FAILED, text, error);
     }
 }

@@ -147,6 +147,7 @@ public final class Consumer {
         runner.attempt.isStopping = () -> stopping.getCount() == 0 || Workers.isCancelled();
         Watchdog.Listener listener = this::onDatabaseProblem;
         running.lock();
+        var outer = Workers.setShutdown(() -> stopping.getCount() == 0);
         try (processor) {
             health.set(broker, "starting", "");
             // An earlier run may have been interrupted.
@@ -160,6 +161,7 @@ public final class Consumer {
             Workers.runBeside(() -> consumeUntilStopped(handler, due), "postrider-retry-worker",
                     processor.options.defers() ? workers : 0, () -> retry(handler, due), due::stop);
         } finally {
+            Workers.setShutdown(outer);
             runner.calls.watchdog.listeners.remove(listener);
             health.set(this, "stopped", "");
             running.unlock();

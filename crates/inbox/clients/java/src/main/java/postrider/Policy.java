@@ -5,6 +5,7 @@ import static postrider.Outage.doublingMillis;
 import java.time.Duration;
 import java.util.EnumSet;
 import java.util.Objects;
+import java.util.concurrent.atomic.AtomicLong;
 import postrider.Result.Kind;
 
 /**
@@ -19,14 +20,17 @@ abstract class Policy {
     /** Further conflicts count as failures, so that a handler that always causes one is given up in the end. */
     private static final int FREE_CONFLICTS = 50;
 
+    /** How many steps of any message have met an outage. */
+    private final AtomicLong outages = new AtomicLong();
+
     /** What the policy remembers about a message. Failures are counted in the database instead. */
     static final class History {
         /** The message comes from the deferred messages, and not from the broker. */
         final boolean isRetry;
         /** No other handler may run beside it. */
         boolean alone;
-        /** An attempt has lost its connection, and no outage has explained that. */
-        boolean lost;
+        /** The policy's count of outages when an attempt last lost its connection, or -1. */
+        long lostAt = -1;
         int conflicts;
         int outages;
         int holds;
@@ -59,18 +63,19 @@ abstract class Policy {
                 yield Step.waitFor(doublingMillis(history.conflicts, 5000) / 10);
             }
             case LOST -> {
-                if (history.lost) {
+                long count = outages.get();
+                if (history.lostAt == count) {
                     yield Step.store(result, "failed");
                 }
                 // This is probably an outage. The handler is blamed if it recurs while the database works.
-                history.lost = true;
+                history.lostAt = count;
                 yield Step.waitFor(100);
             }
             case FAILED -> Step.store(result, "failed");
             case POISON -> Step.store(result, "poison");
             case LOCKED, CROWDED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
             case OUTAGE -> {
-                history.lost = false;
+                outages.incrementAndGet();
                 var step = outageExcuses(last) ? Step.waitFor(0) : last;
                 yield step.repeat(doublingMillis(++history.outages, 5000), "database");
             }

@@ -7,8 +7,10 @@ import java.util.List;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import postrider.Judge.Phase;
+import postrider.RejectedException.Reason;
+import postrider.Result.Kind;
 
-/** Runs the claims and handlers of one transaction, and records how far it has come. */
+/** Runs the claims and handlers of one transaction, and records what happens to them. */
 final class Progress {
     // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
     // library's transaction, so they also reveal that a handler has replaced it.
@@ -19,8 +21,16 @@ final class Progress {
     /** Like the guard, the cursor exists only in the library's transaction, so this cannot commit by itself. */
     private static final Query CLAIM_NEXT = new Query("fetch postrider_claims");
 
+    private static final String ENDED =
+            "the handler committed or rolled back, and may have written outside the transaction: ";
+
+    /** Whom an error of a later statement or of the commit concerns. */
+    enum Suspect { DATABASE, HANDLER, BATCH }
+
+    record JobResult(Job job, Result result) {}
+
     /** What has become of the library's transaction when a handler fails. */
-    enum State { OPEN, ENDED, LOST }
+    private enum State { OPEN, ENDED, LOST }
 
     /** Leaves a transaction without a commit. */
     static final class Rollback extends RuntimeException {
@@ -29,9 +39,22 @@ final class Progress {
 
     /** The verdicts of the jobs that have been claimed, which are the first of the batch. */
     final List<Verdict> verdicts = new ArrayList<>();
-    /** The error of the last claimed job's handler. */
-    Throwable failure;
-    State state;
+    /** The job whose handler has failed, or null. */
+    JobResult failure;
+    Suspect suspect = Suspect.DATABASE;
+
+    /** Records the first claim. An implementation of {@link Transactions} may repeat the transaction by itself. */
+    void start(String verdict) {
+        verdicts.clear();
+        failure = null;
+        suspect = Suspect.DATABASE;
+        verdicts.add(Verdict.parse(verdict));
+    }
+
+    /** Records that the commit has failed after this job's handler. */
+    void commitFailed(Job job, Exception error) {
+        failure = new JobResult(job, classify(error, Query.isDisconnection(error) ? State.LOST : State.OPEN));
+    }
 
     /**
      * Handles the first job, which has been claimed, and then claims and handles one job after another.
@@ -57,6 +80,9 @@ final class Progress {
                         transactions.betweenHandlers();
                     }
                     inHandler = false;
+                    if (suspect == Suspect.DATABASE) {
+                        suspect = Suspect.HANDLER;
+                    }
                 }
                 watch.begin(Phase.LIBRARY);
             }
@@ -70,8 +96,8 @@ final class Progress {
             if (!blamed || lastVerdict() != Verdict.PROCESS) {
                 throw cause;
             }
-            failure = Callbacks.readable(cause);
-            state = examine(database);
+            failure = new JobResult(jobs.get(verdicts.size() - 1),
+                    classify(Callbacks.readable(cause), examine(database)));
             throw new Rollback();
         }
     }
@@ -81,8 +107,7 @@ final class Progress {
     }
 
     /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-    private static int declareClaims(Connection database, Function<Job, Claim> claimOf, List<Job> jobs)
-            throws SQLException {
+    private int declareClaims(Connection database, Function<Job, Claim> claimOf, List<Job> jobs) throws SQLException {
         var claims = new ArrayList<Claim>();
         try {
             jobs.forEach(job -> claims.add(claimOf.apply(job)));
@@ -90,7 +115,8 @@ final class Progress {
             // The error is reported when that message is the first of a transaction.
         }
         if (!claims.isEmpty()) {
-            jobs.get(0).tried = true; // From here on, an error may concern any message of the batch.
+            suspect = Suspect.BATCH;
+            jobs.get(0).tried = true; // The same batch must not form again after an error.
             Claim.declare(claims).fetch(database);
         }
         return claims.size();
@@ -104,6 +130,23 @@ final class Progress {
         } catch (RejectedException | Claim.MustDefer notNow) {
             return false;
         }
+    }
+
+    /** Classifies an error of the handler or the commit. */
+    private static Result classify(Throwable error, State state) {
+        var text = Query.describe(error);
+        if (state == State.ENDED) {
+            // Another attempt could repeat what the handler wrote outside the transaction.
+            // This overrides the reason of a rejection that the handler has thrown.
+            var cause = error instanceof RejectedException ? new IllegalStateException(text, error) : error;
+            return new Result(Kind.POISON, ENDED + text, cause);
+        } else if (state == State.LOST) {
+            return new Result(Kind.LOST, text, error);
+        } else if (error instanceof RejectedException own) {
+            boolean isFinal = own.reason() == Reason.POISON || own.reason() == Reason.MISMATCH;
+            return new Result(isFinal ? Kind.POISON : Kind.FAILED, text, error);
+        }
+        return new Result(Query.isConflict(error) ? Kind.CONFLICT : Kind.FAILED, text, error);
     }
 
     private static State examine(Connection database) {

@@ -116,6 +116,7 @@ final class Runner {
     /** Gives up unfinished jobs, so that a shutdown is not counted as a crash. */
     void abandon(List<Job> jobs) {
         jobs.forEach(reporter.health::clear);
+        var outer = Workers.setShutdown(() -> true);
         try {
             for (var job : jobs) {
                 mode().store.cancelNote(job);
@@ -126,6 +127,8 @@ final class Runner {
             }
         } catch (Exception error) {
             LOG.log(Level.WARNING, "the shutdown may count as an attempt: " + error);
+        } finally {
+            Workers.setShutdown(outer);
         }
     }
 
@@ -134,7 +137,7 @@ final class Runner {
         return options.defers() ? deferring : parking;
     }
 
-    private List<Attempt.JobResult> attemptInTurn(List<Job> jobs, Handler handler) throws InterruptedException {
+    private List<Progress.JobResult> attemptInTurn(List<Job> jobs, Handler handler) throws InterruptedException {
         var turn = turn(jobs.get(0).isAlone());
         turn.lockInterruptibly();
         try {

@@ -107,8 +107,6 @@ final class Scheduler {
             if (outages == 0) {
                 pause();
             }
-            // The outage explains the lost connections.
-            jobs.stream().filter(job -> !job.running).forEach(job -> job.history.lost = false);
         } else if (first.result.kind() != Result.Kind.PARKED && first.result.kind() != Result.Kind.UNPARKABLE) {
             outages = 0; // Parking says nothing about the database.
         }

@@ -8,6 +8,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
+import java.util.function.BooleanSupplier;
 import org.postgresql.PGConnection;
 import org.postgresql.core.BaseConnection;
 import postrider.Judge.Decision;
@@ -29,6 +30,7 @@ final class Watch {
     final int number = ThreadLocalRandom.current().nextInt(1, Integer.MAX_VALUE);
     final long started = System.nanoTime();
     final boolean isHeartbeat;
+    final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
 
     /** Null while the transaction waits for a connection. */
     volatile Connection connection;

@@ -119,7 +119,10 @@ final class Watchdog {
         } else if (watch.phase() != Phase.ABORTED) {
             troubled.remove(watch);
         }
-        if (decision == Decision.ABORT && watch.abort() && !watch.isHeartbeat) {
+        // A shutdown must end, so it does not wait for evidence or for a standby beyond the deadline.
+        boolean mustEnd =
+                decision == Decision.ABORT || decision == Decision.UNREADY && watch.isShuttingDown.getAsBoolean();
+        if (mustEnd && watch.abort() && !watch.isHeartbeat) {
             heartbeats.abandon(watch);
             if (!isCrowded) {
                 distrustConnections();

@@ -6,12 +6,15 @@ import java.util.List;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.BooleanSupplier;
 
 /**
  * The threads that a loop starts for its handlers. On them, an interrupt that stops the loop can be told from one that
  * a handler has caused. On a thread of the application, every interrupt is a request to stop.
  */
 final class Workers {
+    private static final ThreadLocal<BooleanSupplier> SHUTDOWN = new ThreadLocal<>();
+
     /** The life of a thread. */
     interface Work {
         void run() throws InterruptedException;
@@ -51,8 +54,10 @@ final class Workers {
     static void runBeside(Work own, String name, int count, Work work, Runnable stop) throws InterruptedException {
         var failure = new AtomicReference<Throwable>();
         var others = new ArrayList<Worker>();
+        var shutdown = SHUTDOWN.get();
         for (int number = 1; number <= count; number++) {
             others.add(new Worker(() -> {
+                SHUTDOWN.set(shutdown);
                 try {
                     work.run();
                 } catch (InterruptedException | RuntimeException | Error error) {
@@ -83,8 +88,21 @@ final class Workers {
 
     /** Whether this thread was asked to stop. */
     static boolean isCancelled() {
+        return isCancelled(Thread.currentThread());
+    }
+
+    /** Says when this thread and the workers that it starts are shutting down. Returns the value to restore. */
+    static BooleanSupplier setShutdown(BooleanSupplier isShuttingDown) {
+        var outer = SHUTDOWN.get();
+        SHUTDOWN.set(isShuttingDown);
+        return outer;
+    }
+
+    /** Lets another thread find out whether this one is shutting down, or was asked to stop. */
+    static BooleanSupplier shutdownSignal() {
         var thread = Thread.currentThread();
-        return thread instanceof Worker worker ? worker.isCancelled : thread.isInterrupted();
+        var shutdown = SHUTDOWN.get();
+        return () -> isCancelled(thread) || shutdown != null && shutdown.getAsBoolean();
     }
 
     /** Marks the start or the end of a handler on this thread. */
@@ -106,6 +124,10 @@ final class Workers {
             throw error instanceof InterruptedException own ? own
                     : (InterruptedException) new InterruptedException().initCause(error);
         }
+    }
+
+    private static boolean isCancelled(Thread thread) {
+        return thread instanceof Worker worker ? worker.isCancelled : thread.isInterrupted();
     }
 
     /** The failure of a future comes from another thread. */

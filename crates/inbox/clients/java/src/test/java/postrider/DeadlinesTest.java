@@ -141,6 +141,19 @@ class DeadlinesTest {
 
     @Test
     @Execution(ExecutionMode.CONCURRENT)
+    void aShutdownEndsAnOverdueCommit() throws Exception {
+        pool.setMaximumPoolSize(1); // No heartbeat can bring evidence.
+        var consumer = new Consumer(processor(spring), new FakeBroker(), "fake");
+        consumer.run((message, database) -> {
+            calls.incrementAndGet();
+            proxy.silence();
+            consumer.stop();
+        });
+        assertEquals(1, calls.get());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
     void aWaitThatCannotBeEndedIsReported() throws Exception {
         var reported = new CompletableFuture<String>();
         var processor = processor(work -> {

@@ -20,6 +20,7 @@ import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.DynamicTest;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.TestFactory;
 
 /** Runs the table of decisions that all libraries share. It needs no server. */
@@ -71,6 +72,18 @@ class DecisionsTest {
                     var name = row.get("name") + " (" + mode + ")";
                     return dynamicTest(name, () -> assertEquals(row.get("expect"), observe(row, mode), name));
                 }));
+    }
+
+    @Test
+    void theOutageOfAnotherMessageExplainsALostConnection() {
+        var policy = new Policy.Parking(new Options());
+        var history = new Policy.History(false);
+        var lost = new Result(Result.Kind.LOST);
+        var step = policy.next(Step.waitFor(0), history, lost, 0);
+        policy.next(Step.waitFor(0), new Policy.History(false), new Result(Result.Kind.OUTAGE), 0);
+        step = policy.next(step, history, lost, 0);
+        assertEquals(Step.Action.WAIT, step.action());
+        assertEquals("failed", policy.next(step, history, lost, 0).reason());
     }
 
     private Map<String, Object> observe(Map<?, ?> row, Object mode) {

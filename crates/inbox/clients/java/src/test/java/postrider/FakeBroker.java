@@ -21,7 +21,11 @@ final class FakeBroker extends ConnectionFactory {
                 var delivery = new Delivery(new Envelope(1, false, "", "fake"), properties, new byte[0]);
                 ((DeliverCallback) arguments[3]).handle("tag", delivery);
             }
-            return method.getName().equals("isOpen") ? true : null;
+            return switch (method.getName()) {
+                case "isOpen" -> true;
+                case "getConnection" -> newConnection(name);
+                default -> null;
+            };
         });
         return fake(Connection.class,
                 (proxy, method, arguments) -> method.getName().equals("createChannel") ? channel : null);

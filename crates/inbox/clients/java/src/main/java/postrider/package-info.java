@@ -1,0 +1,28 @@
+/**
+ * Writes events to a Postrider outbox, and applies each RabbitMQ message once.
+ *
+ * <p>Start with {@link postrider.Outbox}, {@link postrider.Consumer} or, inside a framework,
+ * {@link postrider.Processor}. {@link postrider.Inbox} and {@link postrider.Lease} claim a message in the application's
+ * own transaction, and {@link postrider.Testing} has helpers for tests.
+ *
+ * <p>The classes behind them form the same groups as in the libraries for other languages:
+ *
+ * <dl>
+ * <dt>Shared types
+ * <dd>Message, Handler, OutcomeListener, Verdict, RejectedException, Options, Json, Background
+ * <dt>Telemetry
+ * <dd>Health, Metrics, Tracing, GlobalTelemetry, Outage
+ * <dt>Database
+ * <dd>Query, Transactions, SpringTransactions, Pool, Hikari, Loan, DatabaseUrl, UrlParts, Fallbacks
+ * <dt>Outbox
+ * <dd>Outbox, EventChecks, Cause
+ * <dt>Watchdog
+ * <dd>Judge, Watch, Watchdog, Heartbeats, SessionQueries, Calls
+ * <dt>Handling
+ * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Workers, Store, Failures,
+ * Deferrals, StoredProperties, Retries, Reporter, Callbacks
+ * <dt>Broker
+ * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl
+ * </dl>
+ */
+package postrider;
