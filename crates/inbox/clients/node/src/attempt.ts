@@ -5,7 +5,7 @@ import type { ClientBase } from 'pg';
 import { type Calls, LOCK_WAIT_MS } from './calls';
 import { causedBy } from './causation';
 import { isAboutTheMessage, isConflict, isConnectionError, isTimeout, Pipelined, sqlstate } from './database';
-import { describe, describeFailure, EarlyError, MismatchError, PoisonError, readable } from './errors';
+import { describe, EarlyError, MismatchError, PoisonError, readable } from './errors';
 import {
   ANY_ISOLATION,
   type Claim,
@@ -18,7 +18,7 @@ import {
   positionOf,
   shouldProcess,
 } from './inbox';
-import type { Job } from './job';
+import { Job } from './job';
 import { lend } from './lending';
 import type { Settings } from './options';
 import { decodeMessage } from './properties';
@@ -26,7 +26,7 @@ import { describeOutage, type Reporter } from './reporter';
 import type { Kind, Result } from './result';
 import type { Store } from './store';
 import { inSpan } from './tracing';
-import { type Failure, GUARD, handleAll, Progress, ROLLBACK, setup } from './transaction';
+import { GUARD, handleAll, ROLLBACK, setup, TransactionRecord } from './transaction';
 import { CrowdedError, DeadlineError } from './watch';
 import type { Work } from './watchdog';
 
@@ -39,7 +39,6 @@ const DEFER = new Error('the aggregate has deferred messages');
 /** These results leave no row in the inbox that would replace the note of a started attempt. */
 const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid', 'contended'];
 
-const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
 const CONTENDED = 'another transaction holds this message or its aggregate';
 
 /** For how long batches take turns after one of them had a conflict. */
@@ -63,8 +62,9 @@ export class Attempt<T> {
 
   /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
   async check(timeoutMs?: number): Promise<void> {
-    const trial = claimOf(this.inbox, { id: randomUUID(), body: Buffer.alloc(0) }, this.store.inOrder);
-    await this.transact(trial, new Progress(), false, () => Promise.reject(ROLLBACK), timeoutMs);
+    const job = new Job({ id: randomUUID(), body: Buffer.alloc(0) });
+    const rollBack = () => Promise.reject(ROLLBACK);
+    await this.transact(job, this.claimOf(job), new TransactionRecord(), rollBack, { timeoutMs });
   }
 
   /**
@@ -105,35 +105,34 @@ export class Attempt<T> {
 
   /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has stopped answering. */
   private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
-    const [first, progress, { signal }] = [jobs[0] as Job, new Progress(), this.options];
+    const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
       const refusal = await this.store.noteStart(first, claim, first.alone || !this.concurrent);
       if (refusal) return [[first, refusal]];
     }
+    const work: Work<T> = async (transaction, watch) => {
+      // This worker may have been waiting for a connection or a lock.
+      if (this.concurrent && signal?.aborted) throw ROLLBACK;
+      const handle = (job: Job) => this.invoke(handler, job, transaction);
+      await handleAll(watch, jobs, (job) => this.claimOf(job), handle, record, signal);
+    };
     const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
     try {
-      const committed = await this.transact(claim, progress, takeTurn, async (transaction, watch) => {
-        // This worker may have been waiting for a connection or a lock.
-        if (this.concurrent && signal?.aborted) throw ROLLBACK;
-        const handle = (job: Job) => this.invoke(handler, job, transaction);
-        await handleAll(watch, jobs, (job) => this.claimOf(job), handle, progress, signal);
-      });
-      if (committed && !progress.failure)
-        return progress.verdicts.map((kind, index) => [jobs[index] as Job, { kind }]);
+      const committed = await this.transact(first, claim, record, work, { takeTurn });
+      if (committed && !record.failure) return record.claimed;
     } catch (cause) {
-      if (cause instanceof DeadlineError && progress.failure?.state !== 'ended') throw cause;
-      if (!progress.failure) {
-        if (jobs[1]?.tried) return this.split(cause);
-        if (progress.verdicts[0] !== 'process') throw cause;
-        // The commit failed.
-        progress.failure = { cause, state: isConnectionError(cause) ? 'lost' : 'open' };
+      if (cause instanceof DeadlineError && !record.wasEnded) throw cause;
+      if (!record.failure) {
+        if (record.suspect === 'database') throw cause;
+        if (record.suspect === 'batch') return this.split(cause);
+        record.fail(first, cause, isConnectionError(cause) ? 'lost' : 'open');
       }
     }
     // A handler can give up because the loop is stopping.
-    if (!progress.failure || (signal?.aborted && progress.failure.state !== 'ended')) return [];
-    const [job, result] = [jobs[progress.verdicts.length - 1] as Job, afterHandler(progress.failure)];
-    const mayBeInnocent = result.kind === 'failed' && INTERFERENCE.includes(sqlstate(result.error));
-    return job !== first && mayBeInnocent ? this.split(result.error) : [[job, result]];
+    if (!record.failure || (signal?.aborted && !record.wasEnded)) return [];
+    const [job, { kind, error }] = record.failure;
+    const mayBeInnocent = kind === 'failed' && INTERFERENCE.includes(sqlstate(error));
+    return job !== first && mayBeInnocent ? this.split(error) : [record.failure];
   }
 
   /** Throws `PoisonError` if the message cannot be claimed. */
@@ -156,24 +155,24 @@ export class Attempt<T> {
 
   /** Claims a message in a new transaction and calls `work`. Returns whether it committed. */
   private async transact(
+    job: Job,
     claim: Claim,
-    progress: Progress,
-    takeTurn: boolean,
+    record: TransactionRecord,
     work: Work<T>,
-    timeoutMs = this.calls.timeoutMs,
+    { takeTurn = false, timeoutMs = this.calls.timeoutMs },
   ): Promise<boolean> {
     const { fallbacks, watchdog } = this.calls;
     const { readCommitted } = fallbacks;
     try {
       await watchdog.transact(async (transaction, watch) => {
         // An ORM needs a round trip for each statement of the setup.
-        progress.oneCall = !(
+        record.oneCall = !(
           watch.sql instanceof Pipelined ||
           fallbacks.avoidOneCall ||
           readCommitted ||
           takeTurn
         );
-        const [source, statements] = progress.oneCall
+        const [source, statements] = record.oneCall
           ? [`postrider.inbox_guard(${watch.number}, ${timeoutMs})`, []]
           : [
               ANY_ISOLATION,
@@ -187,18 +186,16 @@ export class Attempt<T> {
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
-        // A `Database` may repeat the transaction by itself.
-        progress.verdicts.splice(0, Infinity, verdict as Outcome);
-        progress.failure = undefined;
+        record.start(job, verdict as Outcome);
         await work(transaction, watch);
       });
       return true;
     } catch (error) {
       if (error === ROLLBACK) return false;
-      if (progress.verdicts.length > 0 || !(await fallbacks.adapt(error, progress.oneCall, readCommitted)))
+      if (record.claimed.length > 0 || !(await fallbacks.adapt(error, record.oneCall, readCommitted)))
         throw error;
     }
-    return this.transact(claim, progress, takeTurn, work, timeoutMs);
+    return this.transact(job, claim, record, work, { takeTurn, timeoutMs });
   }
 
   private invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
@@ -240,14 +237,4 @@ function beforeHandler(error: unknown): Result {
   if (error instanceof PoisonError) return { kind: 'invalid', text };
   if (isAboutTheMessage(error)) return { kind: 'invalid', text, error, attempts: 1 };
   return { kind: isConflict(error) ? 'conflict' : 'outage', text, error };
-}
-
-/** Classifies an error of the handler or the commit. */
-function afterHandler({ cause: error, state }: Failure): Result {
-  const text = describeFailure(error);
-  // Another attempt could repeat what the handler wrote outside the transaction.
-  if (state === 'ended') return { kind: 'poison', text: `${ENDED}: ${text}`, error };
-  if (state === 'lost') return { kind: 'lost', text, error };
-  if (error instanceof PoisonError) return { kind: 'poison', text, error };
-  return { kind: isConflict(error) ? 'conflict' : 'failed', text, error };
 }

@@ -33,8 +33,8 @@ export interface Step {
 export class History {
   /** No other handler may run beside it. */
   alone = false;
-  /** An attempt has lost its connection, and no outage has explained that. */
-  lost = false;
+  /** How many outages the loop had seen when an attempt last lost its connection. */
+  lostAfter?: number;
   conflicts = 0;
   holds = 0;
   outages = 0;
@@ -46,6 +46,9 @@ export class History {
 
 /** The rules that apply with and without `retryForMs`. */
 export abstract class Policy {
+  /** The outages that any message has met. They explain the connections that were lost before. */
+  private outages = 0;
+
   /** Returns the step that follows the result of `last`, and updates the history. */
   next(last: Step, history: History, result: Result, now: number): Step {
     // The database works, so the next outage starts with a short pause.
@@ -65,9 +68,9 @@ export abstract class Policy {
         history.alone ||= history.conflicts >= CONFLICTS_BEFORE_ALONE;
         return { action: 'wait', pauseMs: doublingMs(history.conflicts, 5000) / 10 };
       case 'lost':
-        if (history.lost) return { action: 'store', cause: result, reason: 'failed' };
+        if (history.lostAfter === this.outages) return { action: 'store', cause: result, reason: 'failed' };
         // This is probably an outage. The handler is blamed if it recurs while the database works.
-        history.lost = true;
+        history.lostAfter = this.outages;
         return { action: 'wait', pauseMs: 100 };
       case 'failed':
       case 'poison':
@@ -76,7 +79,7 @@ export abstract class Policy {
       case 'crowded':
         return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
-        history.lost = false;
+        this.outages++;
         const step: Step = this.outageExcuses(last) ? { action: 'wait' } : last;
         return repeat(step, doublingMs(++history.outages, 5000), 'database');
       }

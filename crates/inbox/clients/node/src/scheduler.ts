@@ -104,7 +104,6 @@ export class Scheduler<J extends Job> {
     if (this.full || isFull(first)) this.full = [...this.jobs].some(isFull);
     if (first.step.problem === 'database') {
       if (this.outages === 0) this.pause();
-      for (const job of this.jobs) job.history.lost &&= job.running; // The outage explains the lost connections.
     } else if (first.result.kind !== 'parked' && first.result.kind !== 'unparkable') {
       this.outages = 0; // Parking says nothing about the database.
     }

@@ -1,8 +1,10 @@
 /** The statements of one inbox transaction: the claims, the handlers and the commit. */
 
-import { fetch, Pipelined, type Queryable, sqlstate } from './database';
+import { fetch, isConflict, Pipelined, type Queryable, sqlstate } from './database';
+import { describeFailure, PoisonError } from './errors';
 import { type Claim, declareClaims, type Outcome } from './inbox';
 import type { Job } from './job';
+import type { Result } from './result';
 import type { Watch } from './watch';
 
 // A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
@@ -20,6 +22,8 @@ const CLAIM_NEXT = 'fetch postrider_claims';
 
 /** The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction. */
 const GONE = ['34000', '3B001', '25P01'];
+
+const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
 
 /** Leaves a transaction without a commit. */
 export const ROLLBACK = new Error('rolled back by the inbox');
@@ -43,51 +47,74 @@ export function setup(
   ];
 }
 
-/** A handler's error, and whether the library's transaction was still open, or ended by it, or lost. */
-export interface Failure {
-  cause: unknown;
-  state: 'open' | 'ended' | 'lost';
-}
+/** Whether the library's transaction is still open after a failure, was ended by the handler, or was lost. */
+type State = 'open' | 'ended' | 'lost';
 
-/** How far one transaction has come. */
-export class Progress {
+/** What has happened in one transaction. Each field is set at the moment that it describes. */
+export class TransactionRecord {
   /** Whether it was set up by `postrider.inbox_guard`, which cannot set a savepoint. */
   oneCall = false;
-  /** The verdicts of the jobs that it has claimed, which are the first of the batch. */
-  readonly verdicts: Outcome[] = [];
-  /** The failure of the last claimed job's handler. */
-  failure?: Failure;
+  /** The jobs that it has claimed, with their results if it commits. */
+  claimed: [Job, Result][] = [];
+  /** Whom an error of the library's next statement or of the commit concerns. */
+  suspect: 'database' | 'handler' | 'batch' = 'database';
+  /** The job whose handler has failed, with its result. */
+  failure?: [Job, Result];
+  /** The handler has committed or rolled back. No outage or shutdown excuses that. */
+  wasEnded = false;
+
+  /** Records the first claim. It forgets an earlier run, because a `Database` may repeat the transaction by itself. */
+  start(job: Job, verdict: Outcome): void {
+    this.claimed = [[job, { kind: verdict }]];
+    [this.suspect, this.failure, this.wasEnded] = ['database', undefined, false];
+  }
+
+  /** Records an error of the handler or the commit. */
+  fail(job: Job, error: unknown, state: State): void {
+    this.failure = [job, classify(error, state)];
+    this.wasEnded = state === 'ended';
+  }
+}
+
+function classify(error: unknown, state: State): Result {
+  const text = describeFailure(error);
+  // Another attempt could repeat what the handler wrote outside the transaction.
+  if (state === 'ended') return { kind: 'poison', text: `${ENDED}: ${text}`, error };
+  if (state === 'lost') return { kind: 'lost', text, error };
+  if (error instanceof PoisonError) return { kind: 'poison', text, error };
+  return { kind: isConflict(error) ? 'conflict' : 'failed', text, error };
 }
 
 /**
  * Handles the first job, which has been claimed, and then claims and handles one job after another.
  *
  * The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
- * is committed. After a handler's failure, this sets `progress.failure` and throws `ROLLBACK`.
+ * is committed. After a handler's failure, this sets `record.failure` and throws `ROLLBACK`.
  */
 export async function handleAll(
   watch: Watch,
   jobs: Job[],
   claimOf: (job: Job) => Claim,
   handle: (job: Job) => Promise<unknown>,
-  progress: Progress,
+  record: TransactionRecord,
   signal?: AbortSignal,
 ): Promise<void> {
   const sql = watch.sql as Queryable;
   let inHandler = false;
   try {
-    for (const job of jobs.slice(0, 1 + (await prepareClaims(watch, jobs.slice(1), claimOf)))) {
+    for (const job of jobs.slice(0, 1 + (await prepareClaims(watch, jobs.slice(1), claimOf, record)))) {
       if (job !== jobs[0]) {
         if (signal?.aborted) break;
         job.tried = true;
         const verdict = await watch.fetch([CLAIM_NEXT]);
         if (verdict === 'early' || verdict === 'mismatch' || verdict === 'defer') break;
-        progress.verdicts.push(verdict as Outcome);
+        record.claimed.push([job, { kind: verdict as Outcome }]);
       }
-      if (progress.verdicts.at(-1) === 'process') {
+      if (record.claimed.at(-1)?.[1].kind === 'process') {
         inHandler = true;
         await watch.handle(() => handle(job));
         inHandler = false;
+        if (record.suspect === 'database') record.suspect = 'handler';
       }
     }
     watch.proceed('commit');
@@ -95,15 +122,21 @@ export async function handleAll(
   } catch (cause) {
     // The statement after a handler fails like this if the handler has broken or ended the transaction.
     const blamed = inHandler || ['', '25P02', '34000'].includes(sqlstate(cause));
-    if (!blamed || progress.verdicts.at(-1) !== 'process') throw cause;
+    const [job, { kind }] = record.claimed.at(-1) as [Job, Result];
+    if (!blamed || kind !== 'process') throw cause;
     watch.begin('library');
-    progress.failure = { cause, state: await examine(sql, progress.oneCall, cause) };
+    record.fail(job, cause, await examine(sql, record.oneCall, cause));
     throw ROLLBACK;
   }
 }
 
 /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */
-async function prepareClaims(watch: Watch, jobs: Job[], claimOf: (job: Job) => Claim): Promise<number> {
+async function prepareClaims(
+  watch: Watch,
+  jobs: Job[],
+  claimOf: (job: Job) => Claim,
+  record: TransactionRecord,
+): Promise<number> {
   const claims: Claim[] = [];
   try {
     for (const job of jobs) claims.push(claimOf(job));
@@ -111,13 +144,14 @@ async function prepareClaims(watch: Watch, jobs: Job[], claimOf: (job: Job) => C
     // The error is reported when that message is the first of a transaction.
   }
   if (jobs[0] && claims.length > 0) {
-    jobs[0].tried = true; // From here on, an error may concern any message of the batch.
+    record.suspect = 'batch';
+    jobs[0].tried = true; // If the batch fails from here on, the scheduler does not form the same one again.
     await watch.fetch(declareClaims(claims));
   }
   return claims.length;
 }
 
-async function examine(sql: Queryable, oneCall: boolean, failure: unknown): Promise<Failure['state']> {
+async function examine(sql: Queryable, oneCall: boolean, failure: unknown): Promise<State> {
   try {
     await fetch(sql, [oneCall ? CHECK_GUARD : EXAMINE]);
     return 'open';
