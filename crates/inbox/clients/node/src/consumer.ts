@@ -9,20 +9,22 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ConsumeMessage } from 'amqplib';
 import type { ClientBase } from 'pg';
-import type { Handler } from './attempt';
-import { Queue } from './broker';
-import { nestedAdapters } from './database';
-import { describe } from './errors';
-import { asInbox, type Inbox } from './inbox';
-import { Job } from './job';
-import type { Deferring } from './options';
+import { Queue } from './broker/queue';
+import { nestedAdapters } from './database/sql';
+import type { Handler } from './handling/attempt';
+import { backoffMs } from './handling/backoff';
+import { asInbox } from './handling/claims';
+import { Job } from './handling/job';
+import { describeOutage } from './handling/reporter';
+import { Retries } from './handling/retries';
+import { Runner } from './handling/runner';
+import { Scheduler, type SchedulerOptions } from './handling/scheduler';
+import { describe } from './model/errors';
+import type { Inbox } from './model/message';
+import type { Deferring } from './model/options';
 import { type AnyOptions, type DatabaseOptions, open, type ProcessorOptions } from './processor';
-import { describeOutage } from './reporter';
-import { backoffMs } from './retry';
-import { Runner } from './runner';
-import { Scheduler, type SchedulerOptions } from './scheduler';
-import { Health, Status } from './status';
-import { CrowdedError, DeadlineError } from './watch';
+import { Health, Status } from './telemetry/status';
+import { CrowdedError, DeadlineError } from './watchdog/watch';
 
 /** How often a loop checks whether it must give up its subscription. */
 const RESIGN_CHECK_MS = 250;
@@ -88,6 +90,7 @@ export async function consume<T>(
   }
   const [database, pool] = open(options);
   const runner = new Runner(inbox, database, options, workers);
+  const retries = runner.deferrals && new Retries(runner, runner.deferrals);
   const { reporter } = runner;
   for (const line of [...pool.warnings, ...queue.warnings]) reporter.warnOnce(line);
   const { watchdog } = runner.calls;
@@ -171,7 +174,7 @@ export async function consume<T>(
       try {
         watchdog.throwIfInTrouble();
         await runner.attempt.check();
-        if (partitions) await runner.retries?.deferrals.adoptPartitions();
+        if (partitions) await runner.deferrals?.adoptPartitions();
         await runner.warnOfStranded();
         health.clear('database');
         // The search for retries may still fail, and a subscription that ends at once would use up a delivery.
@@ -198,7 +201,7 @@ export async function consume<T>(
   if (signal?.aborted) stop();
   // One connection more than the workers lets the poll run while all of them are busy.
   const trim = () => pool.trim(Math.floor(workers) + 1);
-  const retrying = runner.retries?.run(handler, Math.floor(workers), stopping.signal, trim);
+  const retrying = retries?.run(handler, Math.floor(workers), stopping.signal, trim);
   try {
     await subscribeForEver();
   } catch (error) {

@@ -2,17 +2,19 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { ClientBase } from 'pg';
-import type { Handler } from './attempt';
-import { borrowing } from './borrowing';
-import { type Database, nestedAdapters } from './database';
-import { unexpected } from './errors';
-import { asInbox, type Inbox, type Message, type Outcome, type Properties } from './inbox';
-import { Job } from './job';
-import type { AttemptOptions, Deferring, Settings } from './options';
-import { Pool } from './pool';
-import { Runner } from './runner';
-import { parseDatabaseUrl } from './urls';
-import type { Source } from './watch';
+import { borrowing } from './database/application-pool';
+import { Pool } from './database/own-pool';
+import type { Source } from './database/source';
+import { type Database, nestedAdapters } from './database/sql';
+import { parseDatabaseUrl } from './database/url';
+import type { Handler } from './handling/attempt';
+import { asInbox } from './handling/claims';
+import { Job } from './handling/job';
+import { Retries } from './handling/retries';
+import { Runner } from './handling/runner';
+import { unexpected } from './model/errors';
+import type { Inbox, Message, Outcome, Properties } from './model/message';
+import type { AttemptOptions, Deferring, Settings } from './model/options';
 
 export interface ProcessorOptions extends AttemptOptions {
   databaseUrl: string;
@@ -44,6 +46,7 @@ export function open<T>(options: AnyOptions<T>): [Source<T>, Pool] {
 export class Processor<T = ClientBase, R extends number | undefined = undefined> {
   readonly inbox: Inbox;
   private readonly runner: Runner<T>;
+  private readonly retries?: Retries<T>;
   private readonly pool: Pool;
   private readonly signal?: AbortSignal;
   /** Whether `database` was made from a test's transaction, so that retries have no connection of their own. */
@@ -65,6 +68,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
     this.isNested = options.database !== undefined && nestedAdapters.has(options.database);
     this.inbox = asInbox(inbox);
     this.runner = new Runner(this.inbox, database, options);
+    this.retries = this.runner.deferrals && new Retries(this.runner, this.runner.deferrals);
     for (const line of pool.warnings) this.runner.reporter.warn(line);
   }
 
@@ -102,7 +106,7 @@ export class Processor<T = ClientBase, R extends number | undefined = undefined>
    * second. It logs database errors instead of rejecting, and returns 0 while an earlier call is still running.
    */
   async runDue(handler: Handler<T>): Promise<number> {
-    const { retries } = this.runner;
+    const { retries } = this;
     if (!retries) throw new TypeError('runDue needs the option retryForMs');
     if (this.retrying) return 0;
     this.retrying = true;

@@ -3,14 +3,16 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import type { ClientBase, Pool } from 'pg';
-import type { Handler } from './attempt';
-import { type Database, fetch, isMissingInbox, nestedAdapters, sqlstate } from './database';
-import { unexpected } from './errors';
-import { asInbox, type Delivered, type Inbox, type Message, type Outcome, type Properties } from './inbox';
-import { Job } from './job';
-import { asQueryable, type Transaction } from './orms';
-import { Runner } from './runner';
-import { describeNested } from './values';
+import { isMissingInbox } from './database/errors';
+import { asQueryable, type Transaction } from './database/orms';
+import { type Database, fetch, nestedAdapters } from './database/sql';
+import type { Handler } from './handling/attempt';
+import { asInbox } from './handling/claims';
+import { Job } from './handling/job';
+import { Runner } from './handling/runner';
+import { sqlstate, unexpected } from './model/errors';
+import type { Delivered, Inbox, Message, Outcome, Properties } from './model/message';
+import { describeNested } from './outbox/values';
 
 /** An event in the outbox. */
 export interface EmittedEvent {

@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { EventEmitter, once } from 'node:events';
 import { test } from 'node:test';
-import { Acknowledgements } from '../dist/acknowledgements.js';
-import { Subscription } from '../dist/subscription.js';
+import { Acknowledgements } from '../dist/broker/acknowledgements.js';
+import { Subscription } from '../dist/broker/subscription.js';
 
 /** @returns {(limit: number) => number} */
 function seeded(/** @type {number} */ seed) {

@@ -4,9 +4,9 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { metrics } from '@opentelemetry/api';
-import { Job } from '../dist/job.js';
-import { Runner } from '../dist/runner.js';
-import { Health, Status } from '../dist/status.js';
+import { Job } from '../dist/handling/job.js';
+import { Runner } from '../dist/handling/runner.js';
+import { Health, Status } from '../dist/telemetry/status.js';
 
 const cases = JSON.parse(readFileSync(new URL('../../../tests/decisions.json', import.meta.url)));
 

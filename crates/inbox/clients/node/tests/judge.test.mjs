@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
-import { OBSERVE, TERMINATE } from '../dist/heartbeats.js';
-import { judge, mustResign } from '../dist/judge.js';
+import { OBSERVE, TERMINATE } from '../dist/watchdog/heartbeats.js';
+import { judge, mustResign } from '../dist/watchdog/judge.js';
 
 const table = JSON.parse(readFileSync(new URL('../../../tests/watchdog.json', import.meta.url)));
 const DEADLINE_MS = 35_000;

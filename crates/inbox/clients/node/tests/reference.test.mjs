@@ -23,7 +23,7 @@ function declarations(code) {
 }
 
 test('the reference has every public declaration, and no other', () => {
-  const files = readdirSync(dist).filter((name) => name.endsWith('.d.ts'));
+  const files = readdirSync(dist, { recursive: true }).filter((name) => name.endsWith('.d.ts'));
   const all = declarations(files.map((name) => read(dist, name)).join('\n'));
   all.delete('Pool'); // The signatures mean the class of pg, not the library's own.
   const exported = read(dist, 'index.d.ts').match(/(?<=\{[^}]*)\w+/g);

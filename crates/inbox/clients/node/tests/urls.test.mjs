@@ -5,7 +5,8 @@ import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { inspect } from 'node:util';
 import pg from 'pg';
-import { parseAmqpUrls, parseDatabaseUrl } from '../dist/urls.js';
+import { parseAmqpUrls } from '../dist/broker/url.js';
+import { parseDatabaseUrl } from '../dist/database/url.js';
 
 const table = JSON.parse(readFileSync(new URL('../../../tests/urls.json', import.meta.url)));
 for (const name of Object.keys(process.env)) if (name.startsWith('PG')) delete process.env[name];

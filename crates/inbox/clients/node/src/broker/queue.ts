@@ -1,0 +1,171 @@
+/** The RabbitMQ side of the consumer loop: receiving and parking. */
+
+import { readFileSync } from 'node:fs';
+import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
+import { originalRoute } from '../handling/job';
+import { describe, type RejectedError } from '../model/errors';
+import { within } from '../model/waiting';
+import type { Log } from '../telemetry/log';
+import { checkPartitions, exists, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
+import { type Receiver, Subscription } from './subscription';
+import { type Broker, parseAmqpUrls } from './url';
+
+/** One year in milliseconds. */
+const NO_TIMEOUT = { '!': 'long', value: 365 * 24 * 3600 * 1000 };
+
+const PRECONDITION_FAILED = 406;
+
+/** The time limit for opening a channel and subscribing. Each partition adds a second. */
+const SETUP_MS = 35_000;
+
+/** A smaller prefetch would make a busy partition wait for the broker after every message. */
+const PARTITION_PREFETCH_MIN = 4;
+
+/** A queue or its partitions, and its parking queue. */
+export class Queue {
+  private brokers: Broker[];
+  /** The limit of each subscription. */
+  private readonly prefetch: number;
+  /** The queues to consume from. Their priorities stay the same, so that a reconnection restores the balance. */
+  private readonly sources: [name: string, consumerArguments: object][];
+
+  constructor(
+    urls: string,
+    private readonly name: string,
+    prefetch: number,
+    private readonly partitions?: number,
+  ) {
+    this.brokers = parseAmqpUrls(urls);
+    if (!name || !(prefetch >= 1 && prefetch <= 65535)) {
+      throw new TypeError('queue must not be empty, and prefetch must be between 1 and 65535');
+    }
+    if (partitions != null && !(Number.isInteger(partitions) && partitions >= 1 && partitions <= 65535)) {
+      throw new TypeError('partitions must be a whole number between 1 and 65535');
+    }
+    this.prefetch = partitions
+      ? Math.max(PARTITION_PREFETCH_MIN, Math.ceil(prefetch / partitions))
+      : prefetch;
+    this.sources = partitions ? prioritised(name, partitions) : [[name, {}]];
+  }
+
+  /** What the URLs ask for in vain. */
+  get warnings(): string[] {
+    return this.brokers.flatMap(({ warnings }) => warnings);
+  }
+
+  /** Subscribes until `use` ends. */
+  subscribe(log: Log, receive: Receiver, use: (subscription: Subscription) => Promise<void>): Promise<void> {
+    return this.connected(async (connection) => {
+      const onClose = (error?: Error) => receive(error ?? new Error('the connection was closed'));
+      connection.on('close', onClose);
+      let subscription: Subscription | undefined;
+      try {
+        subscription = await within(
+          SETUP_MS + 1000 * (this.partitions ?? 0),
+          this.start(connection, log, receive),
+        );
+        await use(subscription);
+      } finally {
+        connection.off('close', onClose);
+        await subscription?.close();
+      }
+    });
+  }
+
+  private async start(connection: ChannelModel, log: Log, receive: Receiver): Promise<Subscription> {
+    const { name, partitions } = this;
+    if (partitions) await checkPartitions(connection, name, partitions, log);
+    const consume = async (common: object) => {
+      const subscription = new Subscription(await connection.createChannel(), this.prefetch);
+      await subscription.start(
+        this.sources.map(([queue, own]) => [queue, { ...common, ...own }]),
+        receive,
+      );
+      return subscription;
+    };
+    try {
+      // When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+      // which then overtakes the others.
+      return await consume(this.prefetch > 1 ? { 'x-consumer-timeout': NO_TIMEOUT } : {});
+    } catch (error) {
+      const { code } = error as { code?: number };
+      // RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+      if (code === PRECONDITION_FAILED) return consume({});
+      if (code === NOT_FOUND && !partitions && (await exists(connection, `${name}.0`).catch(() => false))) {
+        throw new Error(`the queue ${name} does not exist, but ${name}.0 does: ${SET_PARTITIONS}`);
+      }
+      throw error;
+    }
+  }
+
+  /**
+   * Publishes a copy to the parking queue and waits for the confirm. It uses a separate connection, so that
+   * a refused publish does not requeue the original.
+   */
+  park(
+    { fields, properties, content }: ConsumeMessage,
+    consumer: string,
+    rejection: RejectedError,
+  ): Promise<void> {
+    const { exchange, routingKey } = originalRoute(fields.exchange, properties.headers) ?? fields;
+    const headers = {
+      ...properties.headers,
+      inbox_parked_reason: rejection.reason,
+      inbox_parked_error: describe(rejection).slice(0, 1000),
+      inbox_parked_attempts: { '!': 'int', value: rejection.attempts },
+      inbox_parked_first_failure: { '!': 'timestamp', value: Math.floor(+rejection.firstFailedAt / 1000) },
+      inbox_parked_consumer: consumer,
+      inbox_parked_queue: this.name,
+      inbox_parked_exchange: exchange,
+      inbox_parked_routing_key: routingKey,
+      // The copy must not be routed elsewhere, expire, or be refused for naming another user.
+      CC: undefined,
+    };
+    const copy = { ...properties, headers, expiration: undefined, userId: undefined, deliveryMode: 2 };
+    const parking = `${this.name}.parked`;
+    return this.connected(async (connection) => {
+      const channel = await within(SETUP_MS, connection.createConfirmChannel());
+      const confirmed = new Promise<void>((resolve, reject) => {
+        channel.on('error', reject);
+        // An unroutable message is returned before it is confirmed.
+        channel.on('return', () =>
+          reject(new Error(`queue ${parking} is missing: run \`postrider queue declare\``)),
+        );
+        channel.sendToQueue(parking, content, { ...copy, mandatory: true }, (error) =>
+          error ? reject(error) : resolve(),
+        );
+      });
+      await within(60_000, confirmed);
+    });
+  }
+
+  private async connected(use: (connection: ChannelModel) => Promise<void>): Promise<void> {
+    // amqplib passes the signal to the socket. A silent broker would otherwise keep the socket open.
+    const socket = new AbortController();
+    const options = { timeout: 10_000, noDelay: true, signal: socket.signal };
+    const connection = await this.connect(options);
+    connection.on('error', () => {}); // The close event carries the same error.
+    try {
+      await use(connection);
+    } finally {
+      await within(5000, connection.close()).catch(() => socket.abort());
+    }
+  }
+
+  /** Tries each broker, beginning with the one that worked last. */
+  private async connect(options: object): Promise<ChannelModel> {
+    const { brokers } = this;
+    let failure: unknown;
+    for (const [index, { address, servername, files }] of brokers.entries()) {
+      try {
+        const tls = Object.fromEntries(files.map(([option, path]) => [option, readFileSync(path)]));
+        const connection = await connect(address, { ...options, ...tls, servername });
+        this.brokers = [...brokers.slice(index), ...brokers.slice(0, index)];
+        return connection;
+      } catch (error) {
+        failure = error;
+      }
+    }
+    throw failure;
+  }
+}

@@ -1,0 +1,134 @@
+/** The library's own connections, for the option `databaseUrl`. */
+
+import { Client, type ClientBase, type ClientConfig, DatabaseError } from 'pg';
+import { describe } from '../model/errors';
+import { shuffled, within } from '../model/waiting';
+import { isConflict } from './errors';
+import type { Borrower, Source } from './source';
+import { fetch, Pipelined } from './sql';
+import type { DatabaseTarget } from './url';
+
+const CONNECT_TIMEOUT_MS = 10_000;
+
+/** For each value of `target_session_attrs`, a query for whether the server is acceptable. */
+const ACCEPTABLE = {
+  primary: 'select not pg_is_in_recovery()',
+  'read-write': "select current_setting('transaction_read_only') = 'off'",
+};
+
+/** Opens pg connections as they are needed, and keeps them. */
+export class Pool {
+  private readonly open = new Set<Client>();
+  private idle: Client[] = [];
+
+  constructor(private readonly target: DatabaseTarget) {}
+
+  /** What the URL asks for in vain. */
+  get warnings(): string[] {
+    return this.target.warnings ?? [];
+  }
+
+  readonly transaction: Source<ClientBase> = async (work, borrower) => {
+    const client = this.idle.pop() ?? (await this.connect(borrower));
+    borrower.attach({ client, discard: () => this.discard(client) });
+    try {
+      const sql = new Pipelined(client);
+      await work(client, sql);
+      await sql.commitAfter('');
+    } catch (error) {
+      // After a failover, the same address may lead to another server.
+      const suspect = error instanceof DatabaseError && !isConflict(error);
+      if (suspect || !(await client.query('rollback').catch(() => false))) this.discard(client);
+      throw error;
+    } finally {
+      if (this.open.has(client)) this.idle.push(client);
+    }
+  };
+
+  /** Closes idle connections until at most `count` are open. */
+  trim(count: number): void {
+    for (const client of this.idle.splice(0, this.open.size - count)) this.disconnect(client);
+  }
+
+  async close(): Promise<void> {
+    this.idle = [];
+    await Promise.all([...this.open].map((client) => this.disconnect(client)));
+  }
+
+  /** The idle connections have probably been lost too, and each would cost a try. */
+  private discard(client: Client): void {
+    if (!this.open.has(client)) return;
+    for (const lost of [client, ...this.idle.splice(0)]) this.destroy(lost);
+  }
+
+  /** Tries each host in turn. */
+  private async connect(borrower: Borrower): Promise<Client> {
+    const { hosts, isBalanced, connectTimeoutMs, tlsHint } = this.target;
+    const failures: string[] = [];
+    borrower.isConnecting = true;
+    for (const host of isBalanced ? shuffled(hosts) : hosts) {
+      try {
+        return await this.connectTo(
+          host,
+          connectTimeoutMs ?? Math.min(CONNECT_TIMEOUT_MS, borrower.deadlineMs),
+        );
+      } catch (error) {
+        failures.push(describe(error));
+      }
+    }
+    if (tlsHint && /SSL|certificate/.test(failures.join())) failures.push(tlsHint);
+    // Hides the SQLSTATE, so that a refused login is never blamed on the message.
+    throw new Error(failures.join('; '));
+  }
+
+  private async connectTo(host: ClientConfig, timeoutMs: number): Promise<Client> {
+    const { sessionAttrs, requiresChannelBinding } = this.target;
+    const client = new Client({ ...host, connectionTimeoutMillis: timeoutMs, keepAlive: true });
+    this.open.add(client);
+    client.on('error', () => {}); // The next query reports a lost connection.
+    try {
+      await Promise.all([requiresChannelBinding && channelIsBound(client), client.connect()]);
+      if (sessionAttrs && (await within(timeoutMs, fetch(client, [ACCEPTABLE[sessionAttrs]]))) !== 'true') {
+        throw new Error(`${client.host}:${client.port} does not match target_session_attrs=${sessionAttrs}`);
+      }
+    } catch (error) {
+      this.destroy(client);
+      throw error;
+    }
+    return client;
+  }
+
+  private destroy(client: Client): void {
+    this.disconnect(client);
+    client.connection.stream.destroy();
+  }
+
+  private async disconnect(client: Client): Promise<void> {
+    this.open.delete(client);
+    await within(5000, client.end()).catch(() => client.connection.stream.destroy());
+  }
+}
+
+/** Rejects unless the server authenticates with channel binding. pg only prefers that, and cannot require it. */
+function channelIsBound(client: Client): Promise<void> {
+  const { connection } = client;
+  const others = ['authenticationCleartextPassword', 'authenticationMD5Password', 'readyForQuery'];
+  return new Promise((resolve, reject) => {
+    const refuse = () => {
+      connection.stream.destroy(); // This comes before pg's listener, which would send the password.
+      reject(
+        new Error(
+          'channel_binding=require needs TLS and SCRAM authentication, which the server has not used',
+        ),
+      );
+    };
+    for (const event of others) connection.on(event, refuse);
+    connection.on('authenticationSASLContinue', () => {
+      if (Object(client).saslSession?.mechanism !== 'SCRAM-SHA-256-PLUS') refuse();
+    });
+    connection.on('authenticationSASLFinal', () => {
+      connection.off('readyForQuery', refuse);
+      resolve();
+    });
+  });
+}

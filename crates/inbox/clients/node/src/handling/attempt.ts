@@ -1,0 +1,240 @@
+/** Runs handlers in an inbox transaction, and says how that has ended for each message. */
+
+import { randomUUID } from 'node:crypto';
+import type { ClientBase } from 'pg';
+import { isAboutTheMessage, isConflict, isConnectionError, isTimeout } from '../database/errors';
+import { lend } from '../database/revocable';
+import { Pipelined } from '../database/sql';
+import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
+import type { Delivered, Inbox, Outcome } from '../model/message';
+import type { Settings } from '../model/options';
+import { causedBy } from '../outbox/cause';
+import { inSpan } from '../telemetry/tracing';
+import { type Calls, LOCK_WAIT_MS } from '../watchdog/calls';
+import type { Work } from '../watchdog/patrol';
+import { setup } from '../watchdog/setup';
+import { CrowdedError, DeadlineError } from '../watchdog/watch';
+import {
+  ANY_ISOLATION,
+  type Claim,
+  checkedPosition,
+  claimOf,
+  claimStatement,
+  positionOf,
+  shouldProcess,
+} from './claims';
+import { Job } from './job';
+import { decodeMessage } from './properties';
+import { describeOutage, type Reporter } from './reporter';
+import type { Kind, Result } from './result';
+import type { Store } from './store';
+import { GUARD, handleAll, ROLLBACK, TransactionRecord } from './transaction';
+
+/** Writes through its second argument, and neither commits nor rolls back. */
+export type Handler<T = ClientBase> = (message: Delivered, database: T) => Promise<unknown>;
+
+/** Leaves the transaction of a claim whose verdict was `defer`. */
+const DEFER = new Error('the aggregate has deferred messages');
+
+/** These results leave no row in the inbox that would replace the note of a started attempt. */
+const UNCLAIMED: Kind[] = ['stale', 'early', 'mismatch', 'invalid', 'contended'];
+
+const CONTENDED = 'another transaction holds this message or its aggregate';
+
+/** For how long batches take turns after one of them had a conflict. */
+const TURNS_MS = 30_000;
+/** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
+const INTERFERENCE = ['55P03', '57014', '42P07'];
+
+/** Safe for concurrent use, as long as each job has one caller at a time. */
+export class Attempt<T> {
+  private turnsUntil = 0;
+
+  /** @param concurrent Whether other handlers may be running in this process. */
+  constructor(
+    private readonly inbox: Inbox,
+    private readonly calls: Calls<T>,
+    private readonly store: Store<T>,
+    private readonly reporter: Reporter,
+    private readonly options: Settings,
+    private readonly concurrent: boolean,
+  ) {}
+
+  /** Rejects unless the database accepts a claim. The trial claim is rolled back. */
+  async check(timeoutMs?: number): Promise<void> {
+    const job = new Job({ id: randomUUID(), body: Buffer.alloc(0) });
+    const rollBack = () => Promise.reject(ROLLBACK);
+    await this.transact(job, this.claimOf(job), new TransactionRecord(), rollBack, { timeoutMs });
+  }
+
+  /**
+   * Returns the results of the jobs that were committed, or that of the one that has failed. A job has no result if
+   * it was not reached, or was rolled back for a shutdown or for another job.
+   */
+  async run(jobs: Job[], handler: Handler<T>): Promise<[Job, Result][]> {
+    const [first, started] = [jobs[0] as Job, performance.now()];
+    const refused = (error: unknown): [Job, Result][] => [[first, beforeHandler(error)]];
+    let claim: Claim;
+    try {
+      claim = this.claimOf(first);
+    } catch (error) {
+      // Any other error means that the caller has passed something that is not a message.
+      if (!(error instanceof PoisonError)) throw error;
+      return refused(error);
+    }
+    const results = await this.handle(jobs, claim, handler).catch(async (error): Promise<[Job, Result][]> => {
+      const isContended = isTimeout(error) && (await this.acceptsOtherMessages());
+      return isContended ? [[first, { kind: 'contended', text: CONTENDED, error }]] : refused(error);
+    });
+    const ms = (performance.now() - started) / jobs.filter((job) => job.tried).length;
+    for (const job of jobs) job.ms = ms;
+    const result = results[0]?.[1];
+    if (result?.kind === 'conflict' && jobs.length > 1) this.split(result.error);
+    if (result && UNCLAIMED.includes(result.kind))
+      return this.store.cancelNote(first).then(() => results, refused);
+    return results;
+  }
+
+  /** Tells a lock on one message from a locked table or an overloaded server. */
+  private acceptsOtherMessages(): Promise<boolean> {
+    return this.check(LOCK_WAIT_MS).then(
+      () => true,
+      () => false,
+    );
+  }
+
+  /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has stopped answering. */
+  private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
+    const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
+    if (first.message.redelivered && !first.noted && !first.taken) {
+      const refusal = await this.store.noteStart(first, claim, first.alone || !this.concurrent);
+      if (refusal) return [[first, refusal]];
+    }
+    const work: Work<T> = async (transaction, watch) => {
+      // This worker may have been waiting for a connection or a lock.
+      if (this.concurrent && signal?.aborted) throw ROLLBACK;
+      const handle = (job: Job) => this.invoke(handler, job, transaction);
+      await handleAll(watch, jobs, (job) => this.claimOf(job), handle, record, signal);
+    };
+    const takeTurn = jobs.length > 1 && performance.now() < this.turnsUntil;
+    try {
+      const committed = await this.transact(first, claim, record, work, { takeTurn });
+      if (committed && !record.failure) return record.claimed;
+    } catch (cause) {
+      if (cause instanceof DeadlineError && !record.wasEnded) throw cause;
+      if (!record.failure) {
+        if (record.suspect === 'database') throw cause;
+        if (record.suspect === 'batch') return this.split(cause);
+        record.fail(first, cause, isConnectionError(cause) ? 'lost' : 'open');
+      }
+    }
+    // A handler can give up because the loop is stopping.
+    if (!record.failure || (signal?.aborted && !record.wasEnded)) return [];
+    const [job, { kind, error }] = record.failure;
+    const mayBeInnocent = kind === 'failed' && INTERFERENCE.includes(sqlstate(error));
+    return job !== first && mayBeInnocent ? this.split(error) : [record.failure];
+  }
+
+  /** Throws `PoisonError` if the message cannot be claimed. */
+  private claimOf({ message, taken }: Job): Claim {
+    const claim = claimOf(this.inbox, message, this.store.inOrder);
+    if (!taken) return claim;
+    if (taken.defect) throw new PoisonError(taken.defect);
+    // The message was stored without its number, so the inbox would not refuse it again.
+    if (checkedPosition(this.inbox, message) && !positionOf(this.inbox, message)) {
+      throw new PoisonError('aggregate_seq must be at least 1, and the aggregate at most 1000 bytes long');
+    }
+    return {
+      ...claim,
+      source: taken.source,
+      aggregate: taken.aggregate,
+      seq: taken.seq,
+      taken: taken.number,
+    };
+  }
+
+  /** Claims a message in a new transaction and calls `work`. Returns whether it committed. */
+  private async transact(
+    job: Job,
+    claim: Claim,
+    record: TransactionRecord,
+    work: Work<T>,
+    { takeTurn = false, timeoutMs = this.calls.timeoutMs },
+  ): Promise<boolean> {
+    const { fallbacks, watchdog } = this.calls;
+    const { readCommitted } = fallbacks;
+    try {
+      await watchdog.transact(async (transaction, watch) => {
+        // An ORM needs a round trip for each statement of the setup.
+        record.oneCall = !(
+          watch.sql instanceof Pipelined ||
+          fallbacks.avoidOneCall ||
+          readCommitted ||
+          takeTurn
+        );
+        const [source, statements] = record.oneCall
+          ? [`postrider.inbox_guard(${watch.number}, ${timeoutMs})`, []]
+          : [
+              ANY_ISOLATION,
+              [
+                ...setup(watch, timeoutMs, 'handler', { readCommitted }),
+                ...(takeTurn ? [this.turn()] : []),
+                ...GUARD,
+              ],
+            ];
+        const verdict = await watch.fetch(claimStatement(claim, source), statements);
+        this.reporter.health?.clear('database');
+        if (verdict === 'defer') throw DEFER;
+        shouldProcess(verdict);
+        record.start(job, verdict as Outcome);
+        await work(transaction, watch);
+      });
+      return true;
+    } catch (error) {
+      if (error === ROLLBACK) return false;
+      if (record.claimed.length > 0 || !(await fallbacks.adapt(error, record.oneCall, readCommitted)))
+        throw error;
+    }
+    return this.transact(job, claim, record, work, { takeTurn, timeoutMs });
+  }
+
+  private invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
+    // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
+    const message = this.store.inOrder
+      ? decodeMessage(job.properties, Buffer.from(job.message.body))
+      : job.message;
+    const handle = () =>
+      inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
+        causedBy(message, () => lend(transaction, (lent) => handler(message, lent))).catch((error) =>
+          Promise.reject(readable(error)),
+        ),
+      );
+    return this.reporter.metrics?.measure(handle) ?? handle();
+  }
+
+  /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`. */
+  private split(error: unknown): [] {
+    this.reporter.warn(`a batch failed, so its messages are handled singly: ${describe(error)}`);
+    // Concurrent batches that update the same rows would deadlock again and again.
+    if (isConflict(error)) this.turnsUntil = performance.now() + TURNS_MS;
+    return [];
+  }
+
+  /** Waits for the other batches of this consumer that have taken this lock, in any process. */
+  private turn(): string {
+    const name = Buffer.from(this.inbox.consumer).toString('hex');
+    return `select pg_advisory_xact_lock(1886352245, hashtext('${name}'))::text`;
+  }
+}
+
+/** Classifies an error of the claim. */
+function beforeHandler(error: unknown): Result {
+  if (error === DEFER) return { kind: 'behind' };
+  const text = describeOutage(error);
+  if (error instanceof CrowdedError) return { kind: 'crowded', text, error };
+  if (error instanceof EarlyError) return { kind: 'early', text };
+  if (error instanceof MismatchError) return { kind: 'mismatch', text };
+  if (error instanceof PoisonError) return { kind: 'invalid', text };
+  if (isAboutTheMessage(error)) return { kind: 'invalid', text, error, attempts: 1 };
+  return { kind: isConflict(error) ? 'conflict' : 'outage', text, error };
+}

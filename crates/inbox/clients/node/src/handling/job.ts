@@ -1,0 +1,96 @@
+/** A message on its way through a consumer. */
+
+import type { RejectedError } from '../model/errors';
+import type { Delivered, Message, Outcome, Properties } from '../model/message';
+import { History, type Step } from './policy';
+import { encodeProperties } from './properties';
+import { asRejection, type Result } from './result';
+
+/** An attempt that `inbox_take` has started. */
+export interface Taken {
+  number: string;
+  attempt: string;
+  source: string;
+  id: string;
+  aggregate: string | null;
+  seq: string | null;
+  /** Why the stored message cannot be read, if that is so. */
+  defect?: string;
+}
+
+/** Completes a message, and restores the route of one that an operator has sent through the default exchange. */
+function asDelivered(message: Message & Properties): Delivered {
+  const delivered = { ...message, type: message.type ?? '', headers: message.headers ?? {} };
+  return Object.assign(delivered, originalRoute(message.exchange, delivered.headers));
+}
+
+export function originalRoute(
+  exchange: string | undefined,
+  { postrider_exchange: original, postrider_routing_key: routingKey }: Record<string, unknown> = {},
+): { exchange: string; routingKey: string } | undefined {
+  const isResent = !exchange && typeof original === 'string' && typeof routingKey === 'string';
+  return isResent ? { exchange: original, routingKey } : undefined;
+}
+
+/** A delivered or deferred message. Times are those of `performance.now`. */
+export class Job {
+  readonly message: Delivered;
+
+  // The runner keeps the last result, and the policy's decision about it.
+  result: Result = { kind: 'interrupted' };
+  readonly history: History;
+  step: Step = { action: 'wait' };
+  /** The earliest time of the step. */
+  due = 0;
+  /** The duration of the last attempt. */
+  ms = 0;
+
+  // The scheduler handles jobs with equal keys in order.
+  key: unknown;
+  received = performance.now();
+  running = false;
+  /** A transaction has reached the job before, so it does not join a batch. */
+  tried = false;
+
+  // The store remembers what it has written, which saves round trips.
+  /** The inbox has a note that an attempt has started. */
+  noted = false;
+  hasBaseline = false;
+
+  private encoded?: string;
+
+  constructor(
+    message: Message & Properties,
+    readonly taken?: Taken,
+  ) {
+    this.message = asDelivered(message);
+    this.history = new History(taken !== undefined);
+  }
+
+  get done(): boolean {
+    return this.step.action === 'acknowledge';
+  }
+
+  /** Whether the next step is an attempt beside which no other handler may run. */
+  get alone(): boolean {
+    return this.history.alone && this.step.action === 'wait';
+  }
+
+  /** Everything but the body, in the form in which it is stored. */
+  get properties(): string {
+    this.encoded ??= encodeProperties(this.message);
+    return this.encoded;
+  }
+
+  /** The error that describes why the message is not handled. */
+  rejection(): RejectedError {
+    return asRejection(this.step.cause ?? this.result);
+  }
+
+  /** What a processor returns or throws for a job that is done. */
+  verdict(): Outcome | 'deferred' {
+    if (this.result.kind === 'rejected') throw this.rejection();
+    const { outcome } = this.step;
+    return outcome === 'process' || outcome === 'duplicate' || outcome === 'stale' ? outcome : 'deferred';
+  }
+}

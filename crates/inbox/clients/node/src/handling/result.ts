@@ -1,0 +1,77 @@
+/** What an attempt or a step tells the policy. */
+
+import { describe, EarlyError, MismatchError, PoisonError, RejectedError } from '../model/errors';
+
+export type Kind =
+  // An attempt has committed, with this verdict.
+  | 'process'
+  | 'duplicate'
+  | 'stale'
+  // An attempt has ended before the handler.
+  | 'early' // A lower sequence number is missing.
+  | 'mismatch' // The id was handled with another body.
+  | 'invalid' // The id, the sequence number or the stored form is unusable.
+  | 'behind' // The aggregate has deferred messages.
+  | 'suspect' // A process died while this handler and others were running.
+  | 'crashed' // Crashes have used up the attempts.
+  | 'contended' // Another transaction holds the message or its aggregate.
+  // An attempt was rolled back.
+  | 'failed'
+  | 'poison' // The handler threw `PoisonError` or ended the transaction.
+  | 'conflict' // A serialization failure or a deadlock occurred.
+  | 'lost' // The handler lost its connection.
+  | 'interrupted' // A shutdown has ended a retry.
+  // The step `store` has ended. It can also find that the message is a duplicate, stale or invalid.
+  | 'counted' // The inbox has counted the failure.
+  | 'handled' // The message is completed, so there is nothing to store.
+  | 'retrying' // This and the next two are the states of a deferred message.
+  | 'blocked'
+  | 'stopped'
+  | 'hold' // Nothing was stored, because the aggregate is catching up.
+  | 'full' // The deferred messages are at their limit.
+  | 'locked' // Another transaction has locked the aggregate.
+  // The step `park` has ended.
+  | 'parked'
+  | 'rejected' // A processor leaves the parking to its caller.
+  | 'unparkable'
+  // An attempt or a step could not use the database.
+  | 'outage'
+  | 'crowded'; // There was no free connection, although the database is answering other transactions.
+
+export interface Result {
+  readonly kind: Kind;
+  /** The description that is logged, and stored with the message. */
+  readonly text?: string;
+  readonly error?: unknown;
+  /** The failures that the inbox has counted. */
+  readonly attempts?: number;
+  readonly firstFailedAt?: Date;
+}
+
+const REJECTIONS: Partial<Record<Kind, typeof RejectedError>> = {
+  early: EarlyError,
+  mismatch: MismatchError,
+  invalid: PoisonError,
+  poison: PoisonError,
+};
+
+/** The error for a message that is parked because of this result. A handler's own `PoisonError` is passed on. */
+export function asRejection({
+  kind,
+  text,
+  error,
+  attempts = 0,
+  firstFailedAt = new Date(),
+}: Result): RejectedError {
+  const isOwn = kind === 'poison' && error instanceof PoisonError && text === describe(error);
+  // The handler's error may be frozen.
+  if (
+    isOwn &&
+    Reflect.set(error, 'attempts', attempts) &&
+    Reflect.set(error, 'firstFailedAt', firstFailedAt)
+  ) {
+    return error;
+  }
+  const rejection = new (REJECTIONS[kind] ?? RejectedError)(text, { cause: error });
+  return Object.assign(rejection, { attempts, firstFailedAt });
+}

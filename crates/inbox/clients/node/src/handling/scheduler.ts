@@ -1,0 +1,127 @@
+/** Chooses the messages to handle next, keeping each aggregate in order. It performs no I/O. */
+
+import { backoffMs } from './backoff';
+import type { Job } from './job';
+
+export interface SchedulerOptions {
+  /** How many aggregates are handled concurrently, each on its own connection. Default: 1. */
+  workers?: number;
+  /** How many messages may share a transaction. Default: 1. */
+  batchSize?: number;
+  /** How long a message waits for its batch to fill. Default: 10. */
+  batchWaitMs?: number;
+  /** How many unacknowledged messages RabbitMQ may deliver. Default: 1, or more for other options. */
+  prefetch?: number;
+}
+
+/** The jobs of one subscription, in delivery order. */
+export class Scheduler<J extends Job> {
+  readonly jobs = new Set<J>();
+  readonly prefetch: number;
+  /** How many workers are busy. */
+  running = 0;
+  private readonly workers: number;
+  private readonly batchSize: number;
+  private readonly batchWaitMs: number;
+  private exclusive = false;
+  /** While a store is refused as `full`, no other delivery is handled. */
+  private full = false;
+  // During an outage of the database, all workers together make one try after each pause.
+  private outages = 0;
+  private pausedUntil = 0;
+
+  constructor(options: SchedulerOptions & { retryForMs?: number }) {
+    const { workers = 1, batchSize = 1, batchWaitMs = 10, prefetch, retryForMs } = options;
+    if (!(workers >= 1 && batchSize >= 1 && batchWaitMs >= 0 && batchWaitMs <= 3_600_000)) {
+      throw new TypeError('workers and batchSize must be at least 1, and batchWaitMs between 0 and an hour');
+    }
+    const enough = Math.min(65535, Math.ceil(workers * Math.max(8, 2 * batchSize)));
+    this.prefetch = prefetch ?? Math.max(workers * batchSize === 1 ? 1 : enough, retryForMs ? 32 : 1);
+    [this.workers, this.batchSize, this.batchWaitMs] = [workers, batchSize, batchWaitMs];
+  }
+
+  add(job: J): void {
+    const { aggregate_type: type, aggregate_id: id } = job.message.headers;
+    if (type != null && id != null) job.key = JSON.stringify([`${type}`, `${id}`]);
+    else if (this.workers > 1) job.key = job;
+    this.jobs.add(job);
+  }
+
+  /**
+   * Forgets the jobs of an ended subscription, which RabbitMQ delivers again.
+   *
+   * A job stays while it is running or has something to record. It also stays during a problem, so that the loop
+   * subscribes again only when it can work, and an outage uses up one delivery.
+   */
+  dropReturnedJobs(): void {
+    const dropped = new Set();
+    for (const job of this.jobs) {
+      const isUnfinished = job.step.problem || job.step.action !== 'wait' || job.noted;
+      if (job.running || (isUnfinished && !dropped.has(job.key))) continue;
+      dropped.add(job.key);
+      this.jobs.delete(job);
+    }
+    this.full &&= [...this.jobs].some(isFull);
+  }
+
+  /** Returns the jobs for one transaction, or the milliseconds after which there may be some. */
+  take(): J[] | number {
+    if (this.exclusive || this.running + 1 > this.workers) return Infinity;
+    const now = performance.now();
+    if (this.outages > 0 && now < this.pausedUntil) return this.pausedUntil - now;
+    const batch: J[] = [];
+    const blocked = new Set();
+    let wake = Infinity;
+    for (const job of this.jobs) {
+      if (blocked.has(job.key)) continue;
+      if (this.full && job.step.action !== 'store') {
+        blocked.add(job.key);
+      } else if (job.running || job.due > now) {
+        blocked.add(job.key);
+        if (!job.running) wake = Math.min(wake, job.due);
+      } else if (job.tried || job.message.redelivered) {
+        if (job.alone && this.running > 0) return Infinity;
+        return this.start(batch.length > 0 ? batch : [job]);
+      } else if (batch.push(job) >= this.batchSize) {
+        return this.start(batch);
+      }
+    }
+    if (batch[0]) {
+      const fullAt = batch[0].received + this.batchWaitMs;
+      if (fullAt <= now || this.jobs.size >= this.prefetch) return this.start(batch);
+      wake = Math.min(wake, fullAt);
+    }
+    return wake - now;
+  }
+
+  /** Ends a turn that `take` began. Removes and returns the jobs to acknowledge. */
+  giveBack(jobs: J[]): J[] {
+    this.running--;
+    this.exclusive = false;
+    // What is left of a batch does not wait for another to fill.
+    for (const job of jobs) [job.running, job.received] = [false, -Infinity];
+    const first = jobs[0] as J;
+    if (this.full || isFull(first)) this.full = [...this.jobs].some(isFull);
+    if (first.step.problem === 'database') {
+      if (this.outages === 0) this.pause();
+    } else if (first.result.kind !== 'parked' && first.result.kind !== 'unparkable') {
+      this.outages = 0; // Parking says nothing about the database.
+    }
+    return jobs.filter((job) => job.done && this.jobs.delete(job));
+  }
+
+  private pause(): void {
+    this.pausedUntil = performance.now() + backoffMs(++this.outages, 5000);
+  }
+
+  private start(jobs: J[]): J[] {
+    if (this.outages > 0) this.pause();
+    this.running++;
+    for (const job of jobs) [job.running, this.exclusive] = [true, job.alone];
+    return jobs;
+  }
+}
+
+function isFull(job: Job): boolean {
+  return job.step.problem === 'full';
+}

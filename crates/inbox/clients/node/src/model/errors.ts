@@ -1,0 +1,93 @@
+import { inspect } from 'node:util';
+
+/** The message was not handled. Park or dead-letter it instead of acknowledging it. */
+export class RejectedError extends Error {
+  override readonly name = this.constructor.name;
+  readonly reason: 'exhausted' | 'mismatch' | 'early' | 'poison' = 'exhausted';
+  attempts = 0;
+  firstFailedAt = new Date();
+}
+
+/** A message with the same id and a different body was handled before. */
+export class MismatchError extends RejectedError {
+  override readonly reason = 'mismatch';
+}
+
+/** An earlier message of the same aggregate has not been handled yet. */
+export class EarlyError extends RejectedError {
+  override readonly reason = 'early';
+}
+
+/** The message can never be handled. A handler throws this to skip the remaining attempts. */
+export class PoisonError extends RejectedError {
+  override readonly reason = 'poison';
+}
+
+/** Returns what the application has thrown, or a substitute if examining it throws, as a getter or a proxy can. */
+export function readable(error: unknown): unknown {
+  try {
+    for (const examine of [describeFailure, typeOf, stackOf, sqlstate]) examine(error);
+    return error;
+  } catch {
+    return new Error('the thrown value cannot be read');
+  }
+}
+
+/** Removes the values of a statement from a text about its error. Drizzle puts them into the message. */
+export function withoutValues(text: string, error: unknown): string {
+  const { params } = Object(error);
+  return Array.isArray(params) ? text.replace(`\nparams: ${params}`, '') : text;
+}
+
+/** The text of any thrown value, without the NULs that PostgreSQL cannot store. */
+export function describe(error: unknown): string {
+  // Drizzle's message is the query, and its cause is the database's error.
+  const cause = error instanceof Error && error.cause instanceof Error ? error.cause.message : '';
+  const own = (error instanceof Error && error.message) || error;
+  const text = typeof own === 'string' && !own.includes(cause) ? `${own}: ${cause}` : own;
+  const complete = typeof text === 'string' ? text : inspect(text);
+  return [error, Object(error).cause].reduce<string>(withoutValues, complete).replaceAll('\0', ' ');
+}
+
+/** The class of a thrown value. pg names its errors `error`, and most subclasses keep the name `Error`. */
+export function typeOf(error: unknown): string {
+  if (!(error instanceof Error)) return typeof error;
+  return (/^(error)?$/i.test(error.name) && error.constructor.name) || `${error.name}`;
+}
+
+/** The text that the inbox stores for a handler's error. */
+export function describeFailure(error: unknown): string {
+  const text = describe(error);
+  // Without a message, the text is the stack, which starts with the type.
+  if (!(error instanceof Error) || error instanceof PoisonError || !error.message) return text;
+  return `${typeOf(error).replaceAll('\0', ' ')}: ${text}`;
+}
+
+/** The stacks of an error and its causes. Other properties are left out, because they can contain row data. */
+export function stackOf(error: unknown, depth = 0): string {
+  if (!(error instanceof Error)) return describe(error);
+  const causes = [error.cause, ...(error instanceof AggregateError ? error.errors.slice(0, 3) : [])];
+  const stacks = causes.filter((it) => it !== undefined && depth < 5).map((it) => stackOf(it, depth + 1));
+  return [withoutValues(error.stack ?? describeFailure(error), error), ...stacks].join('\nCaused by: ');
+}
+
+/** Replaces unpaired surrogates, as encoding to UTF-8 does. */
+export function wellFormed(text: string): string {
+  return text.replace(/\p{Surrogate}/gu, '\uFFFD');
+}
+
+export function unexpected(expected: string, value: unknown): TypeError {
+  return new TypeError(`expected ${expected}, got ${value == null ? value : value.constructor?.name}`);
+}
+
+/** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
+export function sqlstate(error: unknown, depth = 0): string {
+  if (!error || typeof error !== 'object' || depth > 5) return '';
+  const { code, originalCode, severity, meta, driverAdapterError, cause } = error as Record<string, unknown>;
+  if (code === 'P2034') return '40001'; // Prisma's code for a serialization failure or a deadlock.
+  // Node.js and Prisma use `code` for their own errors too. Prisma 6 has the SQLSTATE in `meta.code`.
+  const own = originalCode ?? (severity ? code : (meta as { code?: unknown } | undefined)?.code);
+  // The errors of Prisma 8 have a severity too, but a longer code.
+  if (typeof own === 'string' && !own.includes('.')) return own;
+  return sqlstate(meta ?? driverAdapterError ?? cause, depth + 1);
+}
