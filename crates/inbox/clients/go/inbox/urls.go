@@ -83,7 +83,8 @@ func rewriteForPgx(parts []string, logger *slog.Logger) (string, error) {
 		return "", errors.New("it must begin with postgres:// or postgresql://")
 	}
 	query, err := url.ParseQuery(strings.ReplaceAll(parts[5], ";", "%3B"))
-	if _, malformed := url.Parse("postgres://" + credentials + path); err != nil || malformed != nil {
+	parsed, malformed := url.Parse("postgres://" + credentials + path)
+	if err != nil || malformed != nil {
 		return "", errEncoding
 	}
 	for name, values := range query {
@@ -112,7 +113,11 @@ func rewriteForPgx(parts []string, logger *slog.Logger) (string, error) {
 		}
 		query.Set("port", strings.Join(ports, ","))
 	}
-	return "postgres://" + credentials + path + "?" + query.Encode(), nil
+	// The versions of pgx disagree about a plus sign and a second @, so both are avoided.
+	if parsed.User != nil {
+		credentials = parsed.User.String() + "@"
+	}
+	return "postgres://" + credentials + path + "?" + strings.ReplaceAll(query.Encode(), "+", "%20"), nil
 }
 
 // splitAddress returns an empty string for a missing host or port.

@@ -73,6 +73,7 @@ func TestDatabaseURLs(t *testing.T) {
 	for _, c := range append(sharedURLs(t).Postgres,
 		urlCase{URL: "postgres://a@[::1]:1,db?keepalives=1", User: "a", Hosts: [][]any{{"::1", 1}, {"db", 5432}}},
 		urlCase{URL: "postgres://a@db1,db2:6432", User: "a", Hosts: [][]any{{"db1", 6432}, {"db2", 6432}}},
+		urlCase{URL: "postgres://a:s3@cret@db", User: "a", Password: "s3@cret", Hosts: [][]any{{"db", 5432}}},
 		urlCase{URL: "host=db user=a", User: "a", Hosts: [][]any{{"db", 5432}}},
 		urlCase{URL: "postgres://a:s3cret/@db", Refused: "percent"},
 		urlCase{URL: "postgres://db?password=s3cret&sslmode=always", Refused: "sslmode"},
