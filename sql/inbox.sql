@@ -140,7 +140,7 @@ grant usage on schema postrider to postrider_consumer;
 
 -- Raises unless the isolation level is allowed and the arguments can identify a message.
 create or replace function postrider.inbox_check(consumer text, message_id text, source text)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted')
         and current_setting('postrider.any_isolation', true) is distinct from 'on'
@@ -166,7 +166,7 @@ revoke execute on function postrider.inbox_check from public;
 
 -- The hash to store: of the content, or the one that was computed by the caller.
 create or replace function postrider.inbox_hash(content bytea, content_sha256 bytea)
-returns bytea language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns bytea language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if content_sha256 is null then
         return sha256(content);
@@ -182,7 +182,7 @@ revoke execute on function postrider.inbox_hash from public;
 
 -- Raises if a message is being handled in two phases.
 create or replace function postrider.inbox_one_phase(status text, consumer text, message_id text)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if status = 'processing' then
         raise exception 'message % of consumer % is being handled in two phases',
@@ -527,7 +527,7 @@ grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 -- recognises the process, and declares a cursor that makes a commit fail. The library closes the cursor just before
 -- its own commit.
 create or replace function postrider.inbox_guard(process integer, timeout_ms integer)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     -- A new statement_timeout applies from the next statement, so lock_timeout has to limit the claim.
     perform set_config('statement_timeout', timeout_ms::text, true),
@@ -571,7 +571,7 @@ grant execute on function postrider.inbox_resynchronise to postrider_consumer;
 
 -- Raises unless a message can be leased for so long.
 create or replace function postrider.inbox_check_lease(lease interval)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if lease is null or lease <= interval '0' then
         raise exception 'lease must be longer than nothing' using errcode = 'PR004';
@@ -650,7 +650,7 @@ grant execute on function postrider.inbox_begin to postrider_consumer;
 
 -- Raises that the fence is stale.
 create or replace function postrider.inbox_refuse(consumer text, message_id text, source text, fence bigint)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
     held record;
 begin
@@ -773,7 +773,7 @@ grant execute on function postrider.inbox_duplicate_window to postrider_consumer
 -- counted back from the consumer's last activity, and an hour at most for each pause: while a consumer is
 -- down, its messages wait for it and its rows do not age.
 create or replace function postrider.inbox_horizon(consumer text, older_than interval)
-returns timestamptz language plpgsql stable security definer set search_path = pg_catalog, pg_temp
+returns timestamptz language plpgsql stable set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_column
 declare
@@ -810,7 +810,7 @@ revoke execute on function postrider.inbox_horizon from public;
 -- Deletes one batch of a consumer's rows for inbox_prune, and records where to continue if the batch was full. Without a
 -- horizon it starts from the beginning.
 create or replace function postrider.inbox_prune_batch(place postrider.inbox_pruning, batch bigint)
-returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns bigint language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 declare
     deleted bigint := 0;
@@ -899,7 +899,7 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable security definer set search_path = pg_catalog, pg_temp as $$ select 10 $$;
+returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 10 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 

@@ -189,7 +189,7 @@ grant execute on function postrider.inbox_limits to postrider_consumer;
 
 -- Identifies an aggregate of any length. A message without an aggregate is an aggregate of its own.
 create or replace function postrider.inbox_key(consumer text, source text, aggregate text, message_id text)
-returns uuid language plpgsql stable security definer set search_path = pg_catalog, pg_temp as $$
+returns uuid language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
     return encode(substr(sha256(convert_to(
         array[consumer, source, aggregate, case when aggregate is null then message_id end]::text,
@@ -200,7 +200,7 @@ revoke execute on function postrider.inbox_key from public;
 
 -- Raises unless the transaction sees what others commit while it waits for a lock.
 create or replace function postrider.inbox_require_read_committed()
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted') then
         raise exception 'deferred messages can be changed in READ COMMITTED only, this transaction is %',
@@ -213,7 +213,7 @@ revoke execute on function postrider.inbox_require_read_committed from public;
 
 -- Raises unless the arguments can describe a failure.
 create or replace function postrider.inbox_check_failure(reason text, retry_for interval)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     if reason not in ('failed', 'early', 'poison', 'crashed', 'mismatch') then
         raise exception 'reason must be failed, early, poison, crashed, mismatch or null' using errcode = 'PR004';
@@ -227,14 +227,14 @@ revoke execute on function postrider.inbox_check_failure from public;
 
 -- The name of a partition without its number, such as billing for billing.3, or null for any other queue.
 create or replace function postrider.inbox_base_name(queue text)
-returns text language sql immutable security definer set search_path = pg_catalog, pg_temp as $$
+returns text language sql immutable set search_path = pg_catalog, pg_temp as $$
     select substring(queue from '^(.+)[.](0|[1-9][0-9]{0,2})$')
 $$;
 revoke execute on function postrider.inbox_base_name from public;
 
 -- The name under which the messages of a queue are stored. A caller that stores one waits for inbox_adopt_partitions.
 create or replace function postrider.inbox_owning_queue(consumer text, queue text, storing boolean default false)
-returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns text language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_variable
 begin
@@ -252,7 +252,7 @@ revoke execute on function postrider.inbox_owning_queue from public;
 -- Gives the next few thousand messages of adopted partitions the name of their queue, so that no statement timeout is
 -- reached. Returns how many it has moved, or null if there was nothing left to examine or another call is at work.
 create or replace function postrider.inbox_move_adopted(consumer text, queue text)
-returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns bigint language plpgsql set search_path = pg_catalog, pg_temp as $$
 #variable_conflict use_variable
 declare
     previous bigint;
@@ -337,7 +337,7 @@ grant execute on function postrider.inbox_stranded to postrider_consumer;
 --
 -- Each failure counts as 10 ms more than it took, because the duration of the first is unknown.
 create or replace function postrider.inbox_priority(head postrider.inbox_deferred)
-returns smallint language plpgsql immutable security definer set search_path = pg_catalog, pg_temp as $$
+returns smallint language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
 begin
     return case
         when head.credit is not null then 1
@@ -352,7 +352,7 @@ revoke execute on function postrider.inbox_priority from public;
 -- its priority has to wait twenty times as long as the attempt took. If the result is true, no other transaction gets
 -- the same result until the caller's has ended.
 create or replace function postrider.inbox_turn_has_come(consumer text, queue text, priority integer, moment timestamptz)
-returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_variable
 begin
@@ -374,7 +374,7 @@ revoke execute on function postrider.inbox_turn_has_come from public;
 
 -- Sets the time of the next turn of a head's priority, unless another transaction is doing so.
 create or replace function postrider.inbox_postpone_turn(head postrider.inbox_deferred, pause interval)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     update postrider.inbox_turn t set not_before = clock_timestamp() + pause
@@ -395,7 +395,7 @@ create or replace function postrider.inbox_due_priorities(
     inout starts timestamptz[],
     out priorities integer[]
 )
-language plpgsql security definer set search_path = pg_catalog, pg_temp
+language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 #variable_conflict use_variable
 declare
@@ -435,7 +435,7 @@ revoke execute on function postrider.inbox_due_priorities from public;
 -- retries as it had messages, however busy it is. Nothing waits for a head that has not moved for three seconds, because
 -- it may hang or have no worker. The caller has locked the aggregate.
 create or replace function postrider.inbox_admit(key uuid)
-returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 declare
     recently timestamptz := clock_timestamp() - interval '3 seconds';
@@ -455,7 +455,7 @@ revoke execute on function postrider.inbox_admit from public;
 -- The rank of the last stored message of an aggregate, or null if it has none. The index is read backwards, because
 -- the entries of handled messages remain at the front until the table is vacuumed.
 create or replace function postrider.inbox_last_rank(key uuid)
-returns bigint language plpgsql stable security definer set search_path = pg_catalog, pg_temp
+returns bigint language plpgsql stable set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     return (select d.rank from postrider.inbox_deferred d where d.key = inbox_last_rank.key
@@ -467,7 +467,7 @@ revoke execute on function postrider.inbox_last_rank from public;
 -- What the inbox knows of a message: duplicate, mismatch or stale, or null if it is still to be handled.
 create or replace function postrider.inbox_known(message postrider.inbox_deferred)
 returns text language plpgsql stable
-security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
+set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
 declare
     held record;
 begin
@@ -490,7 +490,7 @@ revoke execute on function postrider.inbox_known from public;
 -- it has moved. It does nothing while a handler has locked the number. The next message is then early, which leads to
 -- another call.
 create or replace function postrider.inbox_skip_discarded(message postrider.inbox_deferred)
-returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 declare
     aggregate_key uuid := postrider.inbox_key(message.consumer, message.source, message.aggregate, message.message_id);
@@ -526,7 +526,7 @@ revoke execute on function postrider.inbox_skip_discarded from public;
 -- aggregate is then catching up. It starts with a little credit, so that the deliveries of a quiet one never wait.
 -- The caller has locked the aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
-returns void language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 begin
     if verdict = 'mismatch' then
@@ -559,7 +559,7 @@ create or replace function postrider.inbox_after_failure(
     error     text,
     retry_for interval
 )
-returns postrider.inbox_deferred language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
+returns postrider.inbox_deferred language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
     moment timestamptz := clock_timestamp();
     pause  interval := least(2 ^ least(head.attempts, 8), 180) * (0.75 + random() / 2) * interval '1 second';
@@ -586,7 +586,7 @@ revoke execute on function postrider.inbox_after_failure from public;
 -- messages are therefore counted at random, about a hundred times while the table fills, and at intervals while it is
 -- full. A limit is typically exceeded by 1 %.
 create or replace function postrider.inbox_is_full(consumer text, size bigint)
-returns boolean language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = on as $$
+returns boolean language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = on as $$
 #variable_conflict use_column
 declare
     allowed record := postrider.inbox_limits(inbox_is_full.consumer);
@@ -828,7 +828,7 @@ grant execute on function postrider.inbox_defer to postrider_consumer;
 -- Starts an attempt at a head that is due, or does the housekeeping that it needs instead. Returns a verdict of
 -- inbox_take, or null if the head is stopped. The caller has locked the aggregate.
 create or replace function postrider.inbox_start_retry(head postrider.inbox_deferred, alone boolean, moment timestamptz)
-returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
+returns text language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
 declare
     known text := postrider.inbox_known(head);

@@ -829,8 +829,8 @@ begin
 end
 $$;
 
--- The version of the objects in this file. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 9 $$;
+-- The version of the objects in all files except those of the inbox. Raise it in each release that changes them.
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 10 $$;
 
 -- The statements end here.
     execute describe_schema into schema_after;

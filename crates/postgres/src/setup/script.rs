@@ -49,7 +49,8 @@ objects (name, acl) as (
 select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
-union all select 'protected ' || proname from p where not (prosecdef and has_function_privilege('public', oid, 'execute'))
+union all select 'security ' || proname || case when prosecdef then ' definer' else ' invoker' end from p
+union all select 'protected ' || proname from p where not has_function_privilege('public', oid, 'execute')
 union all select 'default ' || proname || ' ' || call[1]
     from p, regexp_matches(pg_get_function_arguments(p.oid), '([a-z0-9_.]+[(][)])', 'g') call
 union all select concat_ws(' ', 'grant', lower(privilege_type), name, coalesce(rolname, 'public'))
@@ -162,7 +163,7 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         for name in split_list(rest.strip_suffix("from public")?) {
             let function = find_function(objects, first_name(name))?;
             function.sql = format!("{};\nrevoke execute on function {name} from public", function.sql);
-            // A restore without privileges makes a SECURITY DEFINER function public again.
+            // A restore without privileges makes the function public again.
             function.facts.push(format!("protected {}", function.name));
         }
     } else {
@@ -184,8 +185,8 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
     Some(())
 }
 
-/// A function's body, and what a release may change without changing the body: the names of the settings in its SET
-/// clauses, and the functions without arguments that the defaults of its parameters call.
+/// A function's body, and what a release may change without changing the body: whether it runs as its owner, the names
+/// of the settings in its SET clauses, and the functions without arguments that the defaults of its parameters call.
 fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
     let mut parts = sql.split("$$");
     let (header, body) = (parts.next()?, parts.next()?);
@@ -198,7 +199,10 @@ fn function_facts(name: &str, sql: &str) -> Option<Vec<String>> {
         }
         _ => None,
     });
-    Some(std::iter::once(format!("body {name} {body}")).chain(clauses).collect())
+    let is_definer = words.windows(2).any(|pair| pair == ["security", "definer"]);
+    let security = if is_definer { "definer" } else { "invoker" };
+    let facts = [format!("body {name} {body}"), format!("security {name} {security}")];
+    Some(facts.into_iter().chain(clauses).collect())
 }
 
 fn find_function<'a>(objects: &'a mut [Object], name: &str) -> Option<&'a mut Object> {
@@ -274,7 +278,7 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
         assert_eq!(step_tests(script).collect::<Vec<_>>(), ["one", "two"]);
         let [function, check] = &super::objects(script, &["one"].into())[..] else { panic!("two objects") };
         assert!(function.is_due && function.sql.ends_with("$$;\nanything;\nat all"), "{function:?}");
-        assert_eq!(function.facts, ["body f b", "default f g()"]);
+        assert_eq!(function.facts, ["body f b", "security f invoker", "default f g()"]);
         assert_eq!((check.is_due, &*check.name, &*check.sql), (false, "t", "alter table t add constraint c"));
         assert!(super::objects(script, &["two"].into())[0].sql.ends_with("$$"));
     }

@@ -59,7 +59,7 @@ async fn a_consumer_can_call_the_functions_and_do_nothing_else() -> Result<()> {
     let functions = admin
         .query(
             "select p.oid::regprocedure::text, has_function_privilege($1, p.oid, 'execute'),
-                 prosecdef and proconfig @> array['search_path=pg_catalog, pg_temp']
+                 proconfig @> array['search_path=pg_catalog, pg_temp']
              from pg_proc p where pronamespace = 'postrider'::regnamespace",
             &[&unprivileged],
         )
