@@ -6,6 +6,7 @@ mod init;
 mod long_statements;
 mod roles;
 mod sample_output;
+mod security_review;
 mod terminal;
 mod without_servers;
 mod xtask_slot;
