@@ -1,4 +1,4 @@
-//! An application that writes beside a consumer, with the same role and through the same PgBouncer.
+//! An application that writes beside a consumer, with the same role and through the same pgbouncer.
 //!
 //! None of its requests may be ended, every acknowledged write must be stored, and it must get only clean connections.
 

@@ -4,7 +4,7 @@
 //! The scenario measures that speed, publishes at 70 % of it, and goes through a seeded series of [`Fault`]s. After
 //! each, the backlog must return to its earlier level and every effect must be single and in order. The consumer must
 //! be ready while it works, and must not stay ready while it does not. Its sessions on the server must stay bounded, and a
-//! [`Neighbour`](crate::neighbour::Neighbour) with the same role must not be harmed. Half of the loops share a PgBouncer
+//! [`Neighbour`](crate::neighbour::Neighbour) with the same role must not be harmed. Half of the loops share a pgbouncer
 //! with their neighbour.
 //!
 //! | Variable | Effect |
