@@ -14,12 +14,12 @@ use crate::project::{Language, Project};
 const BACKLOG: u32 = 500;
 
 #[tokio::test]
-async fn faststream() -> Result<()> {
+pub(crate) async fn faststream() -> Result<()> {
     check(Language::Python, "FastStream", plain).await
 }
 
 #[tokio::test]
-async fn celery() -> Result<()> {
+pub(crate) async fn celery() -> Result<()> {
     check(Language::Python, "Celery", |id, payload| Message {
         headers: [aggregate("42"), vec![text_header("task", "placed"), text_header("id", id)]].concat(),
         ..plain(id, &format!("[[{payload}],{{}},null]"))
@@ -28,7 +28,7 @@ async fn celery() -> Result<()> {
 }
 
 #[tokio::test]
-async fn nestjs() -> Result<()> {
+pub(crate) async fn nestjs() -> Result<()> {
     check(Language::TypeScript, "NestJS", |id, payload| {
         plain(id, &format!(r#"{{"pattern":"placed","data":{payload}}}"#))
     })
@@ -36,7 +36,7 @@ async fn nestjs() -> Result<()> {
 }
 
 #[tokio::test]
-async fn spring_amqp() -> Result<()> {
+pub(crate) async fn spring_amqp() -> Result<()> {
     let service = spring_boot::Service::build("Spring AMQP").await?;
     // The first process, which the test kills, has only one listener. With eight listeners, the broker could redeliver
     // the message to each of them as the connection closes, and exceed the delivery limit. The second process uses the
@@ -50,7 +50,7 @@ async fn spring_amqp() -> Result<()> {
 }
 
 #[tokio::test]
-async fn watermill() -> Result<()> {
+pub(crate) async fn watermill() -> Result<()> {
     check(Language::Go, "Watermill", |id, payload| Message {
         headers: [aggregate("42"), vec![text_header("_watermill_message_uuid", id)]].concat(),
         ..plain(id, payload)

@@ -9,6 +9,7 @@ mod git_urls;
 mod loops;
 mod modes;
 mod neighbour;
+mod newest;
 mod packages;
 mod project;
 mod remote_service;

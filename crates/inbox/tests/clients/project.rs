@@ -1,5 +1,7 @@
 //! Builds an example from the manual in an empty project outside the checkout, with the printed commands.
 
+pub(crate) mod newest;
+
 use std::fs;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::path::{Path, PathBuf};
@@ -199,7 +201,12 @@ impl Project {
 
     /// Builds the example, unless an earlier test has built it from the same sources.
     pub(crate) async fn build(language: Language, name: &str, example: Example) -> Result<Self> {
-        Self::build_from(Path::new(CRATE), language, name, example).await
+        let (name, example) = if newest::is_selected() {
+            (format!("newest-{name}"), newest::without_pins(example))
+        } else {
+            (name.to_owned(), example)
+        };
+        Self::build_from(Path::new(CRATE), language, &name, example).await
     }
 
     async fn build_from(origin: &Path, language: Language, name: &str, example: Example) -> Result<Self> {

@@ -47,6 +47,8 @@ const WEEKLY: &[&str] = &[
     "inbox/clients frameworks::celery",
     "inbox/clients frameworks::nestjs",
     "inbox/clients frameworks::spring_amqp",
+    // These tests build the manual's examples with the newest versions of their dependencies. CI uses the printed versions.
+    "inbox/clients newest::",
     // These tests combine the test helpers and the SQL files with ORMs and migration tools. CI runs the helpers' documented
     // examples, and applies the SQL files with Alembic.
     "inbox/clients testing::helpers_work_inside",

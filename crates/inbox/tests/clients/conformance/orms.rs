@@ -29,7 +29,7 @@ const FAIL_TWICE: &str = "
 macro_rules! orms {
     ($($name:ident: $requests:literal;)*) => {$(
         #[tokio::test]
-        async fn $name() -> Result<()> {
+        pub(crate) async fn $name() -> Result<()> {
             check(stringify!($name), $requests).await
         }
     )*};
@@ -65,7 +65,7 @@ async fn check(name: &str, requests: usize) -> Result<()> {
 
 /// The scenarios with traffic use Prisma 7, which borrows from the same kind of pool.
 #[tokio::test]
-async fn prisma8() -> Result<()> {
+pub(crate) async fn prisma8() -> Result<()> {
     let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
     let project = Project::build(Language::TypeScript, "prisma8", example).await?;
     check_example(&project, 6).await?;
