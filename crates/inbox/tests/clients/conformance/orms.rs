@@ -68,7 +68,8 @@ async fn check(name: &str, requests: usize) -> Result<()> {
 pub(crate) async fn prisma8() -> Result<()> {
     let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
     let project = Project::build(Language::TypeScript, "prisma8", example).await?;
-    check_example(&project, 6).await?;
+    // Prisma 8 also sends its session settings whenever it borrows from the application's pool.
+    check_example(&project, 7).await?;
     check_typescript_adapter(&project, "prisma8").await
 }
 
