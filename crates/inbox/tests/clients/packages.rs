@@ -15,7 +15,7 @@ async fn python() -> Result<()> {
     let checks = r#". .venv/bin/activate
         python -m unittest discover "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
-        ruff check && ruff format --check && mypy"#;
+        ruff check && ruff format --check && mypy && lint-imports"#;
     run_with_database(project.shell(checks)).await?;
 
     let [asyncio, helpers] = [Language::Python.example("asyncio")?, Language::Python.example("Helpers")?];
@@ -87,6 +87,25 @@ async fn java() -> Result<()> {
     check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
 }
 
+/// Git for Windows writes the target of a symbolic link into a plain file.
+#[tokio::test]
+async fn java_packages_the_sql_files_of_a_clone_without_links() -> Result<()> {
+    let project = Project::empty(Some(Language::Java), "java-without-links").await?;
+    let script = r#"java=crates/inbox/clients/java
+        mkdir -p $java/src/main/resources/postrider
+        cp -r "$DOCS/../sql" .
+        cp "$DOCS/../$java/pom.xml" $java
+        for link in "$DOCS/../$java"/src/main/resources/postrider/*; do
+            readlink "$link" > "$java/src/main/resources/postrider/${link##*/}"
+        done
+        mvn -q -B -f $java process-resources
+        for name in schema inbox inbox_deferred; do
+            cmp sql/$name.sql $java/target/classes/postrider/$name.sql
+        done"#;
+    let _maven = Language::Java.lock().await;
+    run(project.shell(script)).await
+}
+
 #[tokio::test]
 async fn csharp() -> Result<()> {
     let project = Project::of_library(Language::CSharp).await?;
@@ -128,10 +147,19 @@ async fn check_example(example: Command) -> Result<()> {
 
 async fn check_worker(project: &Project, folder: &str, line: &str) -> Result<()> {
     let env = TestEnv::new().await?;
-    let command = project.shell(&format!(r#"cd "$CLIENTS/{folder}" && exec {line} {}"#, env.queue.name()));
-    let mut worker = env.start_example(command, &env.database_url())?;
+    let script = format!(r#"cd "$CLIENTS/{folder}" && exec {line} {}"#, env.queue.name());
+    let mut worker = env.start_example(project.shell(&script), &env.database_url())?;
     expect_counted_once(&env).await?;
     worker.0.wait_log("E-1: duplicate", LIMIT).await?;
+    worker.stop().await?;
+
+    env.execute("alter table report add check (counter <= 2)").await?;
+    let mut parking = project.shell(&script);
+    parking.env("ATTEMPTS", "2");
+    let mut worker = env.start_example(parking, &env.database_url())?;
+    env.send([message("E-3")]).await?;
+    env.expect_parked("E-3", "exhausted").await?;
+    assert_eq!(env.text("select attempts from postrider.inbox where message_id = 'E-3'").await?, "2");
     worker.stop().await
 }
 
