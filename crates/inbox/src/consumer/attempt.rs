@@ -142,7 +142,7 @@ impl Shared {
             },
             Err(error) => (error, transaction.roll_back_guarded().await),
         };
-        after_handler(&error, state)
+        after_handler(&error, loan.verify(state).await)
     }
 
     /// Runs the handler in its span. A panic fails only this message.
@@ -188,7 +188,7 @@ pub(super) fn after_handler(failure: &HandleError, state: State) -> StepResult {
     let is_unique_violation = sqlstate(failure) == SqlState::UNIQUE_VIOLATION.code();
     match (state, failure) {
         // Another attempt could repeat what the handler wrote outside the transaction.
-        (State::Ended, _) => {
+        (State::Ended | State::GivenUp, _) => {
             let ended = "the handler committed or rolled back, and may have written outside the transaction";
             StepResult::Poison { error: format!("{ended}: {error}"), is_unique_violation }
         }

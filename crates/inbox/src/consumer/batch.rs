@@ -64,7 +64,7 @@ impl Runner {
             shared.with_heartbeats(&loan.watch(), self.attempt_batch(batch, &mut loan, outcomes)).await??;
         let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
         if let Some((error, state)) = failure {
-            let index = outcomes.len() - 1;
+            let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
             if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
                 return Err(error.into());
             }

@@ -51,6 +51,9 @@ pub(super) trait RawConnection: Send {
     /// Whether the connection is known to be unusable.
     fn is_broken(&self) -> bool;
 
+    /// Frees the connection's place in the application's pool, but leaves it open. It cannot be used afterwards.
+    fn leave_pool(&mut self) {}
+
     /// Returns the connection to the application's pool, or closes it if there is none.
     fn release(self: Box<Self>) -> BoxFuture<'static, ()>;
 }
@@ -64,8 +67,13 @@ pub(super) trait RawTransaction: Send {
     /// Runs statements in the simple protocol. Returns the first value, which must be text.
     fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>>;
 
-    /// Runs statements of which the last is COMMIT or ROLLBACK. If they succeed, call [`Self::dismiss`].
-    fn end<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()>;
+    /// Runs the statement `check`, and ends the transaction unless that fails. After success, call [`Self::dismiss`].
+    fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()>;
+
+    /// Whether the driver has decided on a rollback of its own, which may not have reached the server yet.
+    fn is_given_up(&self) -> bool {
+        false
+    }
 
     /// Disposes of a transaction that has ended.
     fn dismiss(self: Box<Self>);
@@ -75,6 +83,21 @@ pub(super) trait RawTransaction: Send {
 
     /// Whether the server receives a request every few seconds while the handler runs.
     fn pings(&self) -> bool;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Ending {
+    Commit,
+    Rollback,
+}
+
+impl Ending {
+    fn statement(self) -> &'static str {
+        match self {
+            Self::Commit => "commit",
+            Self::Rollback => "rollback",
+        }
+    }
 }
 
 /// A row from either driver.

@@ -12,7 +12,7 @@ use super::connections::{Connections, Profile};
 use super::driver::{RawConnection, Row};
 use super::errors::{BoxError, describe, is_disconnect, is_read_only};
 use super::fallbacks::Fallbacks;
-use super::transaction::{GUARD, Transaction, Usage};
+use super::transaction::{GUARD, State, Transaction, Usage};
 use super::watch::{Progress, Watch};
 use crate::inbox::Parameters;
 
@@ -53,7 +53,7 @@ pub(super) fn terminate(backends: &str) -> String {
     format!(
         "select count(pg_terminate_backend(pid)) from pg_catalog.pg_stat_activity where pid in ({backends})
             and wait_event is distinct from 'SyncRep'
-            and not (state = 'active' and query ~ '^(close postrider_guard; )?commit')"
+            and not (state = 'active' and query ~* '^(close postrider_guard; )?commit')"
     )
 }
 
@@ -128,6 +128,22 @@ impl Loan<'_> {
     /// Begins a transaction that a handler cannot commit.
     pub(super) async fn begin_guarded(&mut self) -> Result<Transaction<'_>, BoxError> {
         self.begin(self.profile.read_committed, GUARD).await
+    }
+
+    /// Resolves [`State::GivenUp`]. If the server still has the transaction, the handler cannot have written outside it,
+    /// and another attempt is safe. The question needs another connection, because this one would send the rollback.
+    pub(super) async fn verify(&mut self, state: State) -> State {
+        let Some(raw) = self.raw.as_mut().filter(|_| state == State::GivenUp) else { return state };
+        raw.leave_pool();
+        let (connections, loans) = (self.usage.connections, vec![self.usage.watch.loan]);
+        let call = format!("select exists ({}) as is_open", backends_of_loans());
+        let row =
+            connections.call(&call, &[(&connections.process, Type::INT4), (&loans, Type::INT4_ARRAY)]).await;
+        match row.and_then(|row| row.try_get("is_open")) {
+            Ok(true) => State::Open,
+            Ok(false) => State::Ended,
+            Err(_) => State::Lost,
+        }
     }
 
     async fn begin(&mut self, read_committed: bool, last_setup: &str) -> Result<Transaction<'_>, BoxError> {

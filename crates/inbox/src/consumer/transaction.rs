@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::{Instant, timeout_at};
 
 use super::connections::Connections;
-use super::driver::{Answer, RawTransaction, Row};
+use super::driver::{Answer, Ending, RawTransaction, Row};
 use super::errors::{
     BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, sqlstate,
 };
@@ -20,12 +20,17 @@ use crate::inbox::Parameters;
 pub(super) const GUARD: &str = "declare postrider_guard cursor with hold
     for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard";
 
+const GIVEN_UP: &str =
+    "sqlx has rolled the transaction back, because a nested `begin` failed or was cancelled";
+
 /// What has become of the consumer's transaction when a handler fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Open,
     /// The handler has committed or rolled back.
     Ended,
+    /// The driver has rolled back, or is about to. `Loan::verify` finds out which.
+    GivenUp,
     Lost,
 }
 
@@ -111,15 +116,16 @@ impl<'a> Transaction<'a> {
     }
 
     pub(super) async fn handle(&mut self, event: &Event) -> Result<(), HandleError> {
-        self.raw.handle(event).await
+        self.raw.handle(event).await?;
+        if self.raw.is_given_up() { Err(HandleError::transient(GIVEN_UP)) } else { Ok(()) }
     }
 
     pub(super) async fn commit(self) -> Result<(), BoxError> {
-        self.end("commit").await
+        self.end(Ending::Commit).await
     }
 
     pub(super) async fn roll_back(self) -> Result<(), BoxError> {
-        self.end("rollback").await
+        self.end(Ending::Rollback).await
     }
 
     /// Rolls back after one of the library's statements has failed, and returns that error.
@@ -138,9 +144,10 @@ impl<'a> Transaction<'a> {
         let _ = self.roll_back().await;
     }
 
-    /// Commits a handler's transaction in one round trip.
+    /// Commits a handler's transaction.
     pub(super) async fn commit_guarded(mut self) -> Result<(), (BoxError, State)> {
-        let Err(error) = self.usage.wait(self.raw.end("close postrider_guard; commit")).await else {
+        let Err(error) = self.usage.wait(self.raw.end(Some("close postrider_guard"), Ending::Commit)).await
+        else {
             self.dismiss();
             return Ok(());
         };
@@ -158,7 +165,14 @@ impl<'a> Transaction<'a> {
 
     /// Rolls back a handler's transaction, and returns the state in which the handler left it.
     pub(super) async fn roll_back_guarded(mut self) -> State {
-        match self.usage.wait(self.raw.end("rollback to savepoint postrider_guard; rollback")).await {
+        if self.raw.is_given_up() {
+            return State::GivenUp;
+        }
+        match self
+            .usage
+            .wait(self.raw.end(Some("rollback to savepoint postrider_guard"), Ending::Rollback))
+            .await
+        {
             Ok(()) => {
                 self.dismiss();
                 State::Open
@@ -171,8 +185,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    async fn end(mut self, statement: &str) -> Result<(), BoxError> {
-        self.usage.wait(self.raw.end(statement)).await?;
+    async fn end(mut self, ending: Ending) -> Result<(), BoxError> {
+        self.usage.wait(self.raw.end(None, ending)).await?;
         self.dismiss();
         Ok(())
     }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_postgres::{IsolationLevel, SimpleQueryMessage};
 use tracing::Span;
 
-use super::{Answer, Driver, Pool, RawConnection, RawTransaction, Row};
+use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::connect::{Connect, Database};
 use crate::consumer::errors::{Panic, Summary, Unanswered};
 use crate::consumer::event::Event;
@@ -107,8 +107,9 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
         })
     }
 
-    fn end<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()> {
-        Box::pin(async move { Ok(self.inner.batch_execute(statements).await?) })
+    fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()> {
+        let statements: Vec<_> = check.into_iter().chain([ending.statement()]).collect();
+        Box::pin(async move { Ok(self.inner.batch_execute(&statements.join("; ")).await?) })
     }
 
     fn dismiss(self: Box<Self>) {

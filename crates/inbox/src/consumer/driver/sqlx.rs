@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use sqlx::pool::PoolConnection;
-use sqlx::postgres::PgRow;
-use sqlx::{Connection as _, Executor as _, PgPool, Postgres, Row as _, ValueRef as _};
+use sqlx::postgres::{PgRow, PgTransactionManager};
+use sqlx::{
+    Connection as _, Executor as _, PgConnection, PgPool, Postgres, Row as _, TransactionManager as _,
+    ValueRef as _,
+};
 use tokio::time::timeout;
 use tokio_postgres::types::{FromSql, Type};
 use tracing::Span;
 
-use super::{Answer, Driver, Pool, RawConnection, RawTransaction, Row};
+use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::broker_url::connect_any;
 use crate::consumer::errors::{BoxError, Summary, Unanswered};
 use crate::consumer::event::Event;
@@ -45,7 +48,8 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
                 }
                 acquired => acquired.map_err(|_| Unanswered(limit))??,
             };
-            let connection = Connection { pooled: Some(pooled), handler: Arc::clone(&self.handler) };
+            let connection =
+                Connection { pooled: Some(pooled), detached: None, handler: Arc::clone(&self.handler) };
             Ok(Box::new(connection) as Box<dyn RawConnection>)
         })
     }
@@ -76,8 +80,9 @@ impl Pool for PgPool {
 }
 
 struct Connection<H> {
-    /// This is `None` only after the release.
     pooled: Option<PoolConnection<Postgres>>,
+    /// Keeps the session alive after the connection has left the pool.
+    detached: Option<PgConnection>,
     handler: Arc<H>,
 }
 
@@ -94,6 +99,10 @@ impl<H: HandleSqlx> RawConnection for Connection<H> {
     /// If a handler has leaked a nested transaction, sqlx would turn the next BEGIN into a savepoint.
     fn is_broken(&self) -> bool {
         self.pooled.as_ref().is_none_or(|pooled| pooled.is_in_transaction())
+    }
+
+    fn leave_pool(&mut self) {
+        self.detached = self.pooled.take().map(PoolConnection::detach);
     }
 
     fn release(mut self: Box<Self>) -> BoxFuture<'static, ()> {
@@ -118,6 +127,23 @@ struct Transaction<'a, H> {
     handler: &'a H,
 }
 
+impl<H> Transaction<'_, H> {
+    /// The number of transactions that sqlx believes to be open, including the nested ones.
+    fn depth(&self) -> usize {
+        PgTransactionManager::get_transaction_depth(&self.inner)
+    }
+
+    /// Waits for the statements that the handler has cancelled. sqlx would report their errors for our next statement.
+    async fn skip_pending_answers(&mut self) -> Result<(), sqlx::Error> {
+        loop {
+            match self.inner.flush().await {
+                Err(sqlx::Error::Database(_)) => {}
+                result => return result,
+            }
+        }
+    }
+}
+
 impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
     fn query<'a>(
         &'a mut self,
@@ -132,17 +158,31 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
 
     fn execute<'a>(&'a mut self, statements: &'a str) -> Answer<'a, Option<String>> {
         Box::pin(async move {
+            self.skip_pending_answers().await?;
             Ok(self.inner.fetch_optional(statements).await?.map(|row| row.try_get(0)).transpose()?)
         })
     }
 
-    /// sqlx does not notice that a statement has ended its transaction. It is left with an empty one, which it rolls
-    /// back together with the connection's next request.
-    fn end<'a>(&'a mut self, statements: &'a str) -> Answer<'a, ()> {
+    /// The check needs its own round trip, because sqlx must end the transaction itself to know that it has ended.
+    fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()> {
         Box::pin(async move {
-            self.inner.execute(format!("{statements}; begin").as_str()).await?;
+            self.skip_pending_answers().await?;
+            if let Some(check) = check {
+                self.inner.execute(check).await?;
+            }
+            match (self.depth(), ending) {
+                (1, Ending::Commit) => PgTransactionManager::commit(&mut self.inner).await?,
+                (1, Ending::Rollback) => PgTransactionManager::rollback(&mut self.inner).await?,
+                // sqlx would end only the nested transaction that the handler has leaked.
+                _ => drop(self.inner.execute(ending.statement()).await?),
+            }
             Ok(())
         })
+    }
+
+    /// If a nested `begin` fails or is cancelled, sqlx rolls back the transaction around it.
+    fn is_given_up(&self) -> bool {
+        self.depth() == 0
     }
 
     fn dismiss(self: Box<Self>) {}
