@@ -25,12 +25,13 @@ mod counters;
 #[cfg(test)]
 mod decisions;
 mod deferred;
-mod driver;
+pub(crate) mod driver;
 mod errors;
 mod event;
 mod fallbacks;
 mod gap;
 mod handle;
+mod handle_error;
 mod heartbeat;
 mod job;
 mod liveness;
@@ -44,6 +45,7 @@ mod result;
 mod retry;
 mod runner;
 mod scheduler;
+mod series;
 mod session;
 mod status;
 mod step;
@@ -69,11 +71,12 @@ pub use broker_url::connect_broker;
 pub use compat::*;
 pub use connect::{Connect, Database, Urls};
 pub use counters::{ConsumerMetrics, Counts};
+#[cfg(feature = "sqlx")]
+pub use driver::sqlx::HandleSqlx;
 pub use errors::BoxError;
 pub use event::Event;
-#[cfg(feature = "sqlx")]
-pub use handle::HandleSqlx;
-pub use handle::{Gap, GapAnswer, Handle, HandleError};
+pub use handle::{Gap, GapAnswer, Handle};
+pub use handle_error::HandleError;
 pub use outcome::Outcome;
 pub use retry::Retry;
 pub use status::{Health, NotReady, Status};
@@ -282,7 +285,7 @@ pub struct Consumer<C, H>(Arc<Shared>, PhantomData<Arc<(C, H)>>);
 
 impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
-    /// recorder that is installed at this point.
+    /// recorder that is installed at this point. A recorder for `metrics` 0.25 needs the feature `metrics-0_25`.
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
         Self::with_driver(settings, inbox, Box::new(PostgresDriver { connect, handler: Arc::new(handler) }))
     }
@@ -290,8 +293,8 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
 
 #[cfg(feature = "sqlx")]
 impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
-    /// Like [`new`](Consumer::new), but the handler receives an sqlx transaction from `pool`. `broker` has the form of
-    /// [`Urls::broker`].
+    /// Like [`new`](Consumer::new), but the handler receives a transaction of sqlx 0.8 from `pool`. `broker` has the form
+    /// of [`Urls::broker`].
     ///
     /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
     /// up to `workers + 1` connections, or `2 * workers + 1` with [`retry_for`](Self::retry_for). If a connection goes
@@ -303,8 +306,33 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
         pool: sqlx::PgPool,
         handler: H,
     ) -> Self {
-        let driver = driver::sqlx::SqlxDriver { broker: broker.into(), pool, handler: Arc::new(handler) };
+        let driver =
+            driver::sqlx::adapter::SqlxDriver { broker: broker.into(), pool, handler: Arc::new(handler) };
         Self::with_driver(settings, inbox, Box::new(driver))
+    }
+}
+
+#[cfg(feature = "sqlx-0_9")]
+impl<H: driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
+    /// Like [`new`](Consumer::new), but the handler receives a transaction of sqlx 0.9 from `pool`. `broker` has the form
+    /// of [`Urls::broker`].
+    ///
+    /// The consumer borrows a connection for each attempt, and changes no setting of the pool or of a session. It needs
+    /// up to `workers + 1` connections, or `2 * workers + 1` with [`retry_for`](Self::retry_for). If a connection goes
+    /// silent or leads to a standby, the consumer closes it and the pool's idle ones.
+    pub fn with_pool_0_9(
+        settings: Settings,
+        inbox: Inbox,
+        broker: impl Into<String>,
+        pool: sqlx_0_9::PgPool,
+        handler: H,
+    ) -> Self {
+        let (broker, handler) = (broker.into(), Arc::new(handler));
+        Self::with_driver(
+            settings,
+            inbox,
+            Box::new(driver::sqlx_0_9::adapter::SqlxDriver { broker, pool, handler }),
+        )
     }
 }
 
@@ -416,8 +444,7 @@ impl<C, H> Consumer<C, H> {
     /// [`Settings::drain_limit`] for running handlers and acknowledges their messages. The broker redelivers
     /// the rest.
     ///
-    /// Dropping the future loses nothing, but lapin then cancels the consumer, and a quorum queue may requeue
-    /// its unacknowledged messages at the tail.
+    /// Dropping the future cancels the running handlers instead. The broker redelivers their messages in order.
     ///
     /// # Panics
     ///

@@ -29,7 +29,7 @@ pub enum Error {
     /// Any other PostgreSQL error, such as a lost connection or a timeout.
     #[error("ask the inbox: {0}")]
     Postgres(#[source] tokio_postgres::Error),
-    /// Any other error from sqlx.
+    /// Any other error from sqlx 0.8.
     #[cfg(feature = "sqlx")]
     #[error("ask the inbox: {0}")]
     Sqlx(#[source] sqlx::Error),
@@ -37,7 +37,7 @@ pub enum Error {
 
 impl Error {
     /// Maps the SQLSTATEs that have their own variant.
-    fn by_code(code: &str, message: &str, details: [Option<&str>; 2]) -> Option<Self> {
+    pub(crate) fn by_code(code: &str, message: &str, details: [Option<&str>; 2]) -> Option<Self> {
         let known = match code {
             "PR001" => Self::NotReadCommitted,
             "PR002" => Self::StaleFence,
@@ -56,22 +56,12 @@ impl Error {
 
 impl From<tokio_postgres::Error> for Error {
     fn from(error: tokio_postgres::Error) -> Self {
-        let known = error.as_db_error().and_then(|reported| {
-            Self::by_code(reported.code().code(), reported.message(), [reported.detail(), reported.hint()])
-        });
-        known.unwrap_or(Self::Postgres(error))
+        known_error(&error).unwrap_or(Self::Postgres(error))
     }
 }
 
-#[cfg(feature = "sqlx")]
-impl From<sqlx::Error> for Error {
-    fn from(error: sqlx::Error) -> Self {
-        let reported = error
-            .as_database_error()
-            .and_then(|reported| reported.try_downcast_ref::<sqlx::postgres::PgDatabaseError>());
-        let known = reported.and_then(|reported| {
-            Self::by_code(reported.code(), reported.message(), [reported.detail(), reported.hint()])
-        });
-        known.unwrap_or(Self::Sqlx(error))
-    }
+/// Returns the inbox's own error, if the SQLSTATE has one.
+pub(crate) fn known_error(error: &tokio_postgres::Error) -> Option<Error> {
+    let reported = error.as_db_error()?;
+    Error::by_code(reported.code().code(), reported.message(), [reported.detail(), reported.hint()])
 }

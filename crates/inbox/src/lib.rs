@@ -1,8 +1,86 @@
-//! Postrider's inbox: handles each message once, although the broker may deliver it several times.
+//! Postrider's library: writes events in your transactions, and handles each message once.
 //!
-//! A consumer that crashes between its commit and its acknowledgement receives the message again. The inbox is a
-//! table in the consumer's database that detects this. The consumer claims the message in the same transaction as
-//! its work, so both commit or neither does, and the claim's verdict says whether the work is still to be done.
+//! # Writing an event
+//!
+//! [`outbox::emit`] writes an event in the same transaction as your data, so both commit or neither does. The relay
+//! then publishes it to RabbitMQ.
+//!
+//! ```
+//! use postrider_inbox::outbox::{NewEvent, emit};
+//!
+//! #[derive(serde::Serialize)]
+//! struct Order {
+//!     total: i64,
+//! }
+//!
+//! async fn place_order(client: &mut tokio_postgres::Client, id: i64, order: &Order) -> anyhow::Result<()> {
+//!     let transaction = client.transaction().await?;
+//!     transaction.execute("insert into orders values ($1, $2)", &[&id, &order.total]).await?;
+//!     emit(&transaction, NewEvent::new("order", id, "placed", order)).await?;
+//!     Ok(transaction.commit().await?)
+//! }
+//! ```
+//!
+//! # Handling messages
+//!
+//! The broker can deliver a message several times. A [`consumer::Consumer`] records each message in the *inbox*, a table
+//! in your database, in the same transaction as the handler's work. The work therefore takes effect once.
+//!
+//! With [`retry_for`](consumer::Consumer::retry_for), a message that fails is stored and retried. Later messages of its
+//! aggregate wait behind it, and all others continue.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use postrider_inbox::Inbox;
+//! use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, Settings, Urls};
+//! use tokio_postgres::Transaction;
+//!
+//! #[derive(serde::Deserialize)]
+//! struct Order {
+//!     total: i64,
+//! }
+//!
+//! struct Revenue;
+//!
+//! impl Handle for Revenue {
+//!     async fn handle(&self, event: &Event, transaction: &Transaction<'_>) -> Result<(), HandleError> {
+//!         // A payload that does not parse is poison: the message waits for an operator.
+//!         let order: Order = event.json()?;
+//!         let tenant = event.header_str("tenant");
+//!         // Errors of the database and of anyhow are retried.
+//!         transaction.execute("insert into revenue values ($1, $2)", &[&tenant, &order.total]).await?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! async fn consume(urls: Urls) {
+//!     Consumer::new(Settings::new("reports"), Inbox::new("report-worker"), urls, Revenue)
+//!         .retry_for(Duration::from_secs(3 * 24 * 3600))
+//!         .run(async { drop(tokio::signal::ctrl_c().await) })
+//!         .await;
+//! }
+//! ```
+//!
+//! `postrider init --inbox` or [`INBOX_SQL`] creates the inbox. The consumer's login must be a member of
+//! `postrider_consumer`.
+//!
+//! # Features
+//!
+//! | Feature | Effect |
+//! | --- | --- |
+//! | `consumer` (default) | The [`consumer`] module. Without it, the crate has no AMQP client. |
+//! | `sqlx` | For sqlx 0.8: `sqlx::emit`, and `Consumer::with_pool` with a `consumer::HandleSqlx` |
+//! | `sqlx-0_9` | For sqlx 0.9: `sqlx_0_9::emit`, and `Consumer::with_pool_0_9` with a `sqlx_0_9::HandleSqlx`. It needs Rust 1.94. |
+//! | `metrics-0_25` | The loop reports to a recorder of `metrics` 0.25, as well as to one of 0.24. |
+//!
+//! `consumer` turns on the feature `ring` of rustls. If another dependency turns on `aws_lc_rs`, rustls cannot choose
+//! between them and panics. Call `rustls::crypto::ring::default_provider().install_default()`, or the same for the other
+//! provider, at the start of `main`.
+//!
+//! # A loop of your own
+//!
+//! Claim the message in the same transaction as its work. The verdict says whether the work is still to be done.
 //!
 //! ```
 //! use postrider_inbox::{Inbox, Message, Verdict};
@@ -38,8 +116,6 @@
 //! # }
 //! ```
 //!
-//! # Rules
-//!
 //! - *Claim first, in the same transaction as the work.* Otherwise a crash can lose or repeat the work.
 //! - *Acknowledge after the commit.* Otherwise a crash loses the message.
 //! - *Commit with [`commit`].* A plain COMMIT of a failed transaction rolls back without an error.
@@ -49,16 +125,6 @@
 //! - *Use [`TwoPhase`] for effects outside the database,* such as sending an email, which cannot be rolled back.
 //! - *Pass the body to [`Message::content`].* Otherwise a sender that reuses an id for different content has its
 //!   second message silently treated as a duplicate.
-//!
-//! [`INBOX_SQL`] creates the database objects. The consumer's login must be a member of `postrider_consumer`.
-//!
-//! The [`outbox`] module writes events.
-//!
-//! # Features
-//!
-//! - `consumer` (default): the [`consumer`] module, a complete consumer loop that retries, defers or parks the
-//!   messages that fail.
-//! - `sqlx`: events and claims in sqlx transactions, and a consumer that uses the application's pool.
 
 #[cfg(feature = "consumer")]
 pub mod consumer;
@@ -67,8 +133,8 @@ mod inbox;
 pub mod outbox;
 #[cfg(feature = "sqlx")]
 pub mod sqlx;
-#[cfg(feature = "sqlx")]
-mod sqlx_query;
+#[cfg(feature = "sqlx-0_9")]
+pub mod sqlx_0_9;
 mod two_phase;
 
 pub use error::Error;

@@ -1,7 +1,7 @@
 //! Writes events in the application's transaction. The relay publishes them after the commit.
 //!
-//! These functions take a transaction of tokio-postgres. The module `sqlx` has the same four for sqlx. The login must
-//! be a member of `postrider_writer`.
+//! These functions take a transaction of tokio-postgres. The modules `sqlx` and `sqlx_0_9` have the same four. The
+//! login must be a member of `postrider_writer`.
 //!
 //! ```
 //! use postrider_inbox::outbox::{self, NewEvent};
@@ -20,6 +20,7 @@ mod error;
 mod event;
 mod headers;
 
+use std::fmt::Display;
 use std::time::SystemTime;
 
 use tokio_postgres::Transaction;
@@ -55,7 +56,7 @@ pub async fn cancel(transaction: &Transaction<'_>, id: &str) -> Result<(), Outbo
 pub async fn cancel_timer(
     transaction: &Transaction<'_>,
     aggregate_type: &str,
-    aggregate_id: &str,
+    aggregate_id: impl Display,
     name: &str,
 ) -> Result<(), OutboxError> {
     run(transaction, Call::cancel_timer(aggregate_type, aggregate_id, name)).await.map(drop)

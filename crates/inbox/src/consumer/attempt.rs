@@ -15,7 +15,7 @@ use super::errors::{
     sqlstate,
 };
 use super::event::Event;
-use super::handle::HandleError;
+use super::handle_error::HandleError;
 use super::job::Job;
 use super::loan::Loan;
 use super::outcome::Outcome;

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::attempt::after_handler;
 use super::claim::{Claimed, claim_next, declare_claims};
 use super::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
-use super::handle::HandleError;
+use super::handle_error::HandleError;
 use super::loan::Loan;
 use super::outcome::Outcome;
 use super::result::StepResult;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, Label};
+use super::series::{Counter, Gauge, Histogram};
 
 /// The live counters of one consumer.
 #[derive(Debug)]
@@ -53,25 +53,16 @@ pub struct Counts {
 
 impl ConsumerMetrics {
     /// Registers every series, at zero, with the installed recorder.
-    #[expect(clippy::disallowed_macros, reason = "the consumer's metrics are registered here")]
     pub(super) fn new(consumer: &str, queue: &str) -> Self {
-        let labels = [("consumer", consumer), ("queue", queue)]
-            .map(|(name, value)| Label::new(name, value.to_owned()))
-            .to_vec();
-        let counter = |name: &'static str, help: &'static str| {
-            metrics::describe_counter!(name, help);
-            let metric = metrics::counter!(name, labels.clone());
+        let labels = [("consumer", consumer.to_owned()), ("queue", queue.to_owned())];
+        let counter = |name, help| {
+            let metric = Counter::register(name, help, &labels);
             metric.increment(0);
             ReadableCounter { count: AtomicU64::new(0), metric }
         };
-        let (in_progress, handler) = ("postrider_inbox_in_progress", "postrider_inbox_handler_seconds");
-        metrics::describe_gauge!(in_progress, "Messages being handled now.");
-        metrics::describe_histogram!(handler, "Handler duration, whether it succeeded or failed.");
-        let connected = "postrider_inbox_connected";
-        metrics::describe_gauge!(connected, "1 while the loop is ready, and otherwise 0.");
-        let gauge = |name: &'static str| {
-            let metric = metrics::gauge!(name, labels.clone());
-            metric.set(0);
+        let gauge = |name, help| {
+            let metric = Gauge::register(name, help, &labels);
+            metric.set(0.0);
             metric
         };
         Self {
@@ -105,10 +96,14 @@ impl ConsumerMetrics {
             stopped: counter("postrider_inbox_stopped_total", "Times that a deferred message was stopped."),
             deliveries_in_progress: AtomicU32::new(0),
             retries_in_progress: AtomicU32::new(0),
-            in_progress_metric: gauge(in_progress),
-            connected: gauge(connected),
+            in_progress_metric: gauge("postrider_inbox_in_progress", "Messages being handled now."),
+            connected: gauge("postrider_inbox_connected", "1 while the loop is ready, and otherwise 0."),
             handler_us: AtomicU64::new(0),
-            handler_seconds: metrics::histogram!(handler, labels.clone()),
+            handler_seconds: Histogram::register(
+                "postrider_inbox_handler_seconds",
+                "Handler duration, whether it succeeded or failed.",
+                &labels,
+            ),
         }
     }
 
@@ -131,7 +126,7 @@ impl ConsumerMetrics {
 
     pub(super) fn handler_took(&self, time: Duration) {
         self.handler_us.fetch_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Relaxed);
-        self.handler_seconds.record(time);
+        self.handler_seconds.record(time.as_secs_f64());
     }
 
     /// Sets the number of deliveries in progress. The gauge also includes the retries of deferred messages.
@@ -144,12 +139,12 @@ impl ConsumerMetrics {
     /// Counts the retry of a deferred message as in progress, until the result is dropped.
     pub(super) fn start_retry(&self) -> RetryInProgress<'_> {
         self.retries_in_progress.fetch_add(1, Relaxed);
-        self.in_progress_metric.increment(1);
+        self.in_progress_metric.increment(1.0);
         RetryInProgress(self)
     }
 
     pub(super) fn connected(&self, connected: bool) {
-        self.connected.set(u32::from(connected));
+        self.connected.set(f64::from(connected));
     }
 }
 
@@ -158,7 +153,7 @@ pub(super) struct RetryInProgress<'a>(&'a ConsumerMetrics);
 impl Drop for RetryInProgress<'_> {
     fn drop(&mut self) {
         self.0.retries_in_progress.fetch_sub(1, Relaxed);
-        self.0.in_progress_metric.decrement(1);
+        self.0.in_progress_metric.increment(-1.0);
     }
 }
 

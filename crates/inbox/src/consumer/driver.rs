@@ -5,6 +5,8 @@
 pub(super) mod postgres;
 #[cfg(feature = "sqlx")]
 pub(super) mod sqlx;
+#[cfg(feature = "sqlx-0_9")]
+pub(crate) mod sqlx_0_9;
 
 use std::time::Duration;
 
@@ -14,7 +16,8 @@ use tracing::Span;
 
 use super::errors::BoxError;
 use super::event::Event;
-use super::handle::{Gap, GapAnswer, HandleError};
+use super::handle::{Gap, GapAnswer};
+use super::handle_error::HandleError;
 use crate::inbox::Parameters;
 
 pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
@@ -100,11 +103,13 @@ impl Ending {
     }
 }
 
-/// A row from either driver.
+/// A row from any driver.
 pub(super) enum Row {
     Postgres(tokio_postgres::Row),
     #[cfg(feature = "sqlx")]
     Sqlx(::sqlx::postgres::PgRow),
+    #[cfg(feature = "sqlx-0_9")]
+    Sqlx0_9(::sqlx_0_9::postgres::PgRow),
 }
 
 impl Row {
@@ -112,7 +117,9 @@ impl Row {
         match self {
             Self::Postgres(row) => Ok(row.try_get(column)?),
             #[cfg(feature = "sqlx")]
-            Self::Sqlx(row) => sqlx::decode(row, column),
+            Self::Sqlx(row) => sqlx::adapter::decode(row, column),
+            #[cfg(feature = "sqlx-0_9")]
+            Self::Sqlx0_9(row) => sqlx_0_9::adapter::decode(row, column),
         }
     }
 }

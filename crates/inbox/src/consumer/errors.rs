@@ -38,10 +38,11 @@ impl Summary {
         Self { text: describe(error), sqlstate: sqlstate(error).to_owned() }
     }
 
-    /// Summarizes a driver's error from one of the inbox's functions, in the words of [`Error`].
-    pub(super) fn of_call(error: impl StdError + Into<Error> + 'static) -> Self {
-        let sqlstate = sqlstate(&error).to_owned();
-        Self { text: describe(&error.into()), sqlstate }
+    /// Summarizes a driver's error from one of the inbox's functions, in the words of `known` if the inbox has its own.
+    pub(super) fn of_call(error: &AnyError, known: Option<Error>) -> Self {
+        let text =
+            known.map_or_else(|| format!("ask the inbox: {}", describe(error)), |known| describe(&known));
+        Self { text, sqlstate: sqlstate(error).to_owned() }
     }
 }
 
@@ -89,10 +90,13 @@ pub(super) fn sqlstate(error: &AnyError) -> &str {
 }
 
 fn own_sqlstate(error: &AnyError) -> Option<&str> {
-    // This is the source of `sqlx::Error`, which transparent wrappers hide.
     #[cfg(feature = "sqlx")]
-    if let Some(reported) = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>() {
-        return reported.try_downcast_ref().map(sqlx::postgres::PgDatabaseError::code);
+    if let Some(code) = crate::sqlx::query::sqlstate(error) {
+        return Some(code);
+    }
+    #[cfg(feature = "sqlx-0_9")]
+    if let Some(code) = crate::sqlx_0_9::query::sqlstate(error) {
+        return Some(code);
     }
     match error.downcast_ref::<Summary>() {
         Some(summary) => Some(&summary.sqlstate),

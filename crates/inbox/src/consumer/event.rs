@@ -4,7 +4,9 @@ use lapin::BasicProperties;
 use lapin::message::Delivery;
 use lapin::types::{AMQPValue, ShortString};
 use postrider_amqp::NOT_UTF8;
+use serde::Deserialize;
 
+use super::handle_error::HandleError;
 use crate::outbox::NewEvent;
 
 /// A delivered message, with Postrider's standard fields extracted.
@@ -76,10 +78,30 @@ impl Event {
         }
     }
 
+    /// Decodes the payload as JSON. An empty payload is `null`.
+    ///
+    /// # Errors
+    ///
+    /// [`HandleError::Poison`] if the payload does not parse, because no retry can change that.
+    pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, HandleError> {
+        let json = if self.body.is_empty() { b"null" } else { self.body.as_slice() };
+        serde_json::from_slice(json).map_err(|error| {
+            HandleError::poison(anyhow::Error::new(error).context("the payload cannot be decoded"))
+        })
+    }
+
+    /// Returns a header if it is UTF-8 text. Headers of other types are in [`properties`](Self::properties).
+    pub fn header_str(&self, name: &str) -> Option<&str> {
+        match self.properties.headers().as_ref()?.inner().get(name)? {
+            AMQPValue::LongString(text) => str::from_utf8(text.as_bytes()).ok(),
+            AMQPValue::ShortString(text) => Some(text.as_str()),
+            _ => None,
+        }
+    }
+
     /// The W3C trace context of the span that emitted the event. See [`Handle::span`](super::Handle::span).
     pub fn traceparent(&self) -> Option<&str> {
-        let header = self.properties.headers().as_ref()?.inner().get("traceparent")?;
-        str::from_utf8(header.as_long_string()?.as_bytes()).ok()
+        self.header_str("traceparent")
     }
 
     /// Returns the aggregate's name in the inbox, `type/id`. Slashes in the type are escaped to keep names
@@ -192,6 +214,28 @@ mod tests {
         }
         assert!(!event(&[("aggregate_seq", AMQPValue::Void)]).has_invalid_sequence());
         assert!(!event(&[]).has_invalid_sequence());
+    }
+
+    #[test]
+    fn a_payload_that_does_not_parse_is_poison() {
+        let with_body = |body: &str| Event { body: body.into(), ..Event::default() };
+        assert_eq!(with_body(r#"["a", 7]"#).json::<(&str, u8)>().unwrap(), ("a", 7));
+        assert_eq!(with_body("").json::<Option<u8>>().unwrap(), None);
+        for body in ["", "{", "700"] {
+            assert!(matches!(with_body(body).json::<u8>(), Err(HandleError::Poison(_))), "{body}");
+        }
+    }
+
+    #[test]
+    fn only_text_headers_are_read_as_text() {
+        let event = event(&[
+            ("long", AMQPValue::LongString("acme".into())),
+            ("short", AMQPValue::ShortString("acme".into())),
+            ("binary", AMQPValue::LongString(vec![0xff].into())),
+            ("number", AMQPValue::LongInt(7)),
+        ]);
+        let texts = ["long", "short", "binary", "number", "missing"].map(|name| event.header_str(name));
+        assert_eq!(texts, [Some("acme"), Some("acme"), None, None, None]);
     }
 
     #[test]

@@ -1,13 +1,14 @@
-//! The handler trait that applications implement, and its errors.
+//! The handler trait that applications implement.
+
+use std::sync::Arc;
 
 use lapin::types::ShortString;
 use tokio_postgres::Transaction;
 use tracing::Span;
 use tracing::field::Empty;
 
-use super::errors::BoxError;
 use super::event::Event;
-use crate::outbox::OutboxError;
+use super::handle_error::HandleError;
 
 /// The application's message handler.
 pub trait Handle: Send + Sync + 'static {
@@ -47,30 +48,25 @@ pub trait Handle: Send + Sync + 'static {
     }
 }
 
-/// Like [`Handle`], for a consumer that [`Consumer::with_pool`](super::Consumer::with_pool) has created.
-#[cfg(feature = "sqlx")]
-pub trait HandleSqlx: Send + Sync + 'static {
-    /// Handles one message in a transaction from the application's pool, under the rules of [`Handle::handle`].
-    /// Statements that use the pool itself are not part of the transaction.
+impl<H: Handle> Handle for Arc<H> {
     fn handle(
         &self,
         event: &Event,
-        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
-    ) -> impl Future<Output = Result<(), HandleError>> + Send;
-
-    /// See [`Handle::span`].
-    fn span(&self, event: &Event) -> Span {
-        default_span(event)
+        transaction: &Transaction<'_>,
+    ) -> impl Future<Output = Result<(), HandleError>> + Send {
+        H::handle(self, event, transaction)
     }
 
-    /// See [`Handle::gap`].
+    fn span(&self, event: &Event) -> Span {
+        H::span(self, event)
+    }
+
     fn gap(&self, gap: &Gap) -> impl Future<Output = GapAnswer> + Send {
-        let _ = gap;
-        std::future::ready(GapAnswer::Park)
+        H::gap(self, gap)
     }
 }
 
-fn default_span(event: &Event) -> Span {
+pub(super) fn default_span(event: &Event) -> Span {
     tracing::info_span!(
         "process",
         message_id = event.message_id,
@@ -108,48 +104,4 @@ pub enum GapAnswer {
     Park,
     /// Skip the gap and handle the waiting messages. Missing messages are stale if they arrive later.
     Resynchronise,
-}
-
-/// Why a handler failed.
-#[derive(Debug, thiserror::Error)]
-pub enum HandleError {
-    /// A temporary failure. The message gets up to [`Settings::attempts`](super::Settings) attempts, or is
-    /// retried for [`retry_for`](super::Consumer::retry_for).
-    #[error("{0}")]
-    Transient(#[source] BoxError),
-    /// A permanent failure. The message is parked immediately, or stopped with
-    /// [`retry_for`](super::Consumer::retry_for).
-    #[error("{0}")]
-    Poison(#[source] BoxError),
-}
-
-impl HandleError {
-    /// Wraps an error that a retry may fix.
-    pub fn transient(error: impl Into<BoxError>) -> Self {
-        Self::Transient(error.into())
-    }
-
-    /// Wraps an error that no retry will fix.
-    pub fn poison(error: impl Into<BoxError>) -> Self {
-        Self::Poison(error.into())
-    }
-}
-
-impl From<tokio_postgres::Error> for HandleError {
-    fn from(error: tokio_postgres::Error) -> Self {
-        Self::transient(error)
-    }
-}
-
-#[cfg(feature = "sqlx")]
-impl From<sqlx::Error> for HandleError {
-    fn from(error: sqlx::Error) -> Self {
-        Self::transient(error)
-    }
-}
-
-impl From<OutboxError> for HandleError {
-    fn from(error: OutboxError) -> Self {
-        Self::transient(error)
-    }
 }

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::Connection;
 use lapin::types::ShortString;
 use postrider_amqp::with_server_version;
@@ -408,6 +408,8 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        // The first poll starts to close the connection. The subscription must not be dropped before that.
+        drop(self.connection.close(200, ShortString::default()).now_or_never());
         // Dropping the session aborts its workers.
         self.shared.metrics.set_in_progress(0);
     }

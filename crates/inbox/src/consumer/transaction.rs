@@ -11,7 +11,7 @@ use super::errors::{
     BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, sqlstate,
 };
 use super::event::Event;
-use super::handle::HandleError;
+use super::handle_error::HandleError;
 use super::watch::Watch;
 use crate::inbox::Parameters;
 

@@ -1,5 +1,6 @@
 //! Builds the calls of the outbox's SQL functions, for either driver.
 
+use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::types::{ToSql, Type};
@@ -36,10 +37,10 @@ impl Call {
         Self::new("cancel").text("id", Some(id))
     }
 
-    pub(crate) fn cancel_timer(aggregate_type: &str, aggregate_id: &str, name: &str) -> Self {
+    pub(crate) fn cancel_timer(aggregate_type: &str, aggregate_id: impl Display, name: &str) -> Self {
         Self::new("cancel")
             .text("aggregate_type", Some(aggregate_type))
-            .text("aggregate_id", Some(aggregate_id))
+            .text("aggregate_id", Some(aggregate_id.to_string()))
             .text("name", Some(name))
     }
 

@@ -10,10 +10,14 @@ pub enum OutboxError {
     /// The statement failed in tokio-postgres.
     #[error("cannot write to the outbox: {}", explain_postgres(.0))]
     Postgres(#[from] tokio_postgres::Error),
-    /// The statement failed in sqlx.
+    /// The statement failed in sqlx 0.8.
     #[cfg(feature = "sqlx")]
     #[error("cannot write to the outbox: {}", explain_sqlx(.0))]
     Sqlx(#[from] sqlx::Error),
+    /// The statement failed in sqlx 0.9.
+    #[cfg(feature = "sqlx-0_9")]
+    #[error("cannot write to the outbox: {}", explain_sqlx_0_9(.0))]
+    Sqlx0_9(#[from] sqlx_0_9::Error),
 }
 
 fn explain_postgres(error: &tokio_postgres::Error) -> String {
@@ -26,6 +30,12 @@ fn explain_postgres(error: &tokio_postgres::Error) -> String {
 #[cfg(feature = "sqlx")]
 fn explain_sqlx(error: &sqlx::Error) -> String {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    format!("{error}{}", advice(&code.unwrap_or_default()))
+}
+
+#[cfg(feature = "sqlx-0_9")]
+fn explain_sqlx_0_9(error: &sqlx_0_9::Error) -> String {
+    let code = error.as_database_error().and_then(sqlx_0_9::error::DatabaseError::code);
     format!("{error}{}", advice(&code.unwrap_or_default()))
 }
 

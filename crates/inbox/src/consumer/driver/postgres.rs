@@ -13,7 +13,9 @@ use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::connect::{Connect, Database};
 use crate::consumer::errors::{Panic, Summary, Unanswered};
 use crate::consumer::event::Event;
-use crate::consumer::handle::{Gap, GapAnswer, Handle, HandleError};
+use crate::consumer::handle::{Gap, GapAnswer, Handle};
+use crate::consumer::handle_error::HandleError;
+use crate::error::known_error;
 use crate::inbox::Parameters;
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -93,7 +95,10 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
             let setup = self.setup.take();
             let setup = OptionFuture::from(setup.as_deref().map(|setup| self.inner.batch_execute(setup)));
             let (prepared, rows) = join(setup, self.inner.query_typed(statement, parameters)).await;
-            let rows = prepared.transpose().and(rows).map_err(Summary::of_call)?;
+            let rows = prepared
+                .transpose()
+                .and(rows)
+                .map_err(|error| Summary::of_call(&error, known_error(&error)))?;
             Ok(rows.into_iter().next().map(Row::Postgres))
         })
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use testenv::consumer::{Queue, QueueKind, Value};
 
 use super::fixture::{TestEnv, TestHandler, message, sequenced};
 
@@ -44,5 +45,26 @@ async fn shutdown_finishes_running_handlers_and_requeues_the_rest() -> Result<()
     let running = env.run(TestHandler::default());
     env.wait_number("select count(*) from handled", 20).await?;
     assert_eq!(running.stop().await?.duplicates, 0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn dropping_the_future_keeps_the_order() -> Result<()> {
+    let mut env = TestEnv::new("loop drop").await?;
+    let arguments = [("x-single-active-consumer", Value::Bool(true))];
+    env.queue = Queue::declare(env.queue.url(), &env.scope.named("s"), QueueKind::Quorum, &arguments).await?;
+    (env.settings.queue, env.settings.prefetch) = (env.queue.name().to_owned(), 8);
+    env.publish((1..=60).map(|seq| sequenced("o", seq, "good")).collect()).await?;
+    let start = || env.run(TestHandler { delay: Duration::from_millis(10), ..TestHandler::default() });
+    let mut active = start();
+    for _ in 0..3 {
+        active.wait_status(None).await?;
+        let standby = start();
+        standby.wait_status(None).await?;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        active = standby;
+    }
+    env.wait_number("select count(*) from handled", 60).await?;
+    assert_eq!(env.handled("o").await?, (1..=60).collect::<Vec<_>>());
     Ok(())
 }

@@ -14,6 +14,8 @@ mod gaps;
 mod limits;
 mod logs;
 mod metrics;
+#[cfg(feature = "sqlx")]
+mod neighbour;
 mod non_utf8;
 #[cfg(feature = "sqlx")]
 mod pools;

@@ -1,16 +1,18 @@
-//! Runs this crate's statements through sqlx.
+//! Runs this crate's statements through sqlx. This file is compiled once for each version of sqlx.
 //!
 //! Both drivers use PostgreSQL's binary format, so the parameters are encoded by tokio-postgres. Each statement is
 //! then written only once, and needs none of sqlx's optional types.
 
 use bytes::BytesMut;
-use sqlx::encode::IsNull;
-use sqlx::error::BoxDynError;
-use sqlx::postgres::types::Oid;
-use sqlx::postgres::{PgArgumentBuffer, PgRow, PgTypeInfo};
-use sqlx::{Connection as _, Encode, PgConnection, Postgres};
 use tokio_postgres::types::{self, ToSql, Type};
 
+use super::sqlx::encode::IsNull;
+use super::sqlx::error::BoxDynError;
+use super::sqlx::postgres::types::Oid;
+use super::sqlx::postgres::{PgArgumentBuffer, PgDatabaseError, PgRow, PgTypeInfo};
+use super::sqlx::{self, Connection as _, Encode, PgConnection, Postgres};
+use super::trusted;
+use crate::error::Error;
 use crate::inbox::Parameters;
 
 /// Runs a statement inside a transaction, and returns its first row.
@@ -20,11 +22,24 @@ pub(crate) async fn fetch_optional(
     parameters: &Parameters<'_>,
 ) -> Result<Option<PgRow>, sqlx::Error> {
     // Some poolers cannot keep prepared statements, so they are used only if the application has some too.
-    let mut query = sqlx::query(statement).persistent(connection.cached_statements_size() > 0);
+    let mut query = sqlx::query(trusted(statement)).persistent(connection.cached_statements_size() > 0);
     for (value, kind) in parameters {
         query = query.bind(Parameter(*value, kind));
     }
     query.fetch_optional(connection).await
+}
+
+/// Returns the inbox's own error, if the SQLSTATE has one.
+pub(crate) fn known_error(error: &sqlx::Error) -> Option<Error> {
+    let reported: &PgDatabaseError = error.as_database_error()?.try_downcast_ref()?;
+    Error::by_code(reported.code(), reported.message(), [reported.detail(), reported.hint()])
+}
+
+/// Returns the SQLSTATE if `error` is the source of an [`sqlx::Error`]. Transparent wrappers hide that error itself.
+#[cfg(feature = "consumer")]
+pub(crate) fn sqlstate<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a str> {
+    let reported = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>()?;
+    reported.try_downcast_ref().map(PgDatabaseError::code)
 }
 
 struct Parameter<'a>(&'a (dyn ToSql + Sync), &'a Type);

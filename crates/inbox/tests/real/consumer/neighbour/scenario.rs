@@ -1,0 +1,197 @@
+//! Handlers that cancel their statements, and a neighbour in the pool. This file is compiled for each version of sqlx.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use postrider_inbox::consumer::{Event, HandleError};
+use tokio::time::{sleep, timeout};
+
+use super::sqlx::postgres::PgPoolOptions;
+use super::sqlx::{self, Acquire as _, Executor as _, PgPool, PgTransaction, Row as _};
+use super::{HandleSqlx, consumer};
+use crate::consumer::fixture::{Running, TestEnv, message, sequenced};
+
+const TABLES: &str =
+    "create table requests (at timestamptz default now()); create table stock as select 0 as count";
+const RESERVE: &str = "update stock set count = count + 1";
+const HANDLED: &str = "select count(*) from handled";
+const STEP_LIMIT: Duration = Duration::from_millis(20);
+
+/// The type of a message selects what its first three attempts do.
+#[derive(Default)]
+struct Handler {
+    attempts: Mutex<HashMap<String, u32>>,
+}
+
+impl HandleSqlx for Handler {
+    async fn handle(&self, event: &Event, transaction: &mut PgTransaction<'_>) -> Result<(), HandleError> {
+        let attempt = {
+            let mut attempts = self.attempts.lock().expect("the mutex is not poisoned");
+            *attempts.entry(event.message_id.clone()).and_modify(|count| *count += 1).or_insert(1)
+        };
+        transaction
+            .execute(sqlx::query("insert into handled (id) values ($1)").bind(&event.message_id))
+            .await?;
+        match event.event_type.as_str() {
+            _ if attempt > 3 => {}
+            "two steps" => {
+                let first = timeout(STEP_LIMIT, reserve(transaction)).await;
+                let second = timeout(STEP_LIMIT, reserve(transaction)).await;
+                first.and(second).map_err(HandleError::transient)??;
+            }
+            "random" => {
+                let steps = async {
+                    reserve(transaction).await?;
+                    reserve(transaction).await
+                };
+                // Some handlers regard their steps as optional.
+                if timeout(STEP_LIMIT, cancel_at_random(steps)).await.is_err() || fastrand::bool() {
+                    return Err(HandleError::transient("a step was cancelled"));
+                }
+            }
+            "write outside" => {
+                drop(transaction.execute("select 1 / 0").await);
+                drop(transaction.begin().await);
+                transaction.execute(RESERVE).await?;
+            }
+            "conflict" => {
+                let conflict = transaction.execute("do $$ begin raise serialization_failure; end $$").await;
+                conflict.context("reserve the stock")?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+async fn reserve(transaction: &mut PgTransaction<'_>) -> Result<(), sqlx::Error> {
+    let mut step = transaction.begin().await?;
+    step.execute(RESERVE).await?;
+    step.commit().await
+}
+
+/// Drops a future at one of its first waits. A timer is too coarse to hit all of them.
+async fn cancel_at_random(future: impl Future) {
+    let (mut future, mut waits) = (pin!(future), fastrand::u8(1..8));
+    poll_fn(|context| {
+        waits -= 1;
+        if future.as_mut().poll(context).is_ready() || waits == 0 { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+async fn prepare(test: &str, connections: u32) -> Result<(TestEnv, PgPool)> {
+    let mut env = TestEnv::new(test).await?;
+    (env.settings.workers, env.settings.attempts) = (4, 100);
+    env.sql.batch_execute(TABLES).await?;
+    let pool = PgPoolOptions::new().max_connections(connections).connect(&env.urls.database).await?;
+    Ok((env, pool))
+}
+
+/// Runs `test` while an application writes through the pool. It must get only clean connections, and lose no write.
+async fn with_neighbour(env: &TestEnv, pool: &PgPool, test: impl Future<Output = Result<()>>) -> Result<()> {
+    let is_done = AtomicBool::new(false);
+    let write = async {
+        let mut acknowledged = 0;
+        while acknowledged == 0 || !is_done.load(Ordering::Relaxed) {
+            // The two times are equal only in the first statement of a transaction.
+            let row =
+                pool.fetch_one("insert into requests default values returning now() = statement_timestamp()");
+            ensure!(row.await?.try_get(0)?, "the pool has lent a connection inside a transaction");
+            acknowledged += 1;
+            sleep(Duration::from_millis(2)).await;
+        }
+        Ok(acknowledged)
+    };
+    let test = async { test.await.inspect(|()| is_done.store(true, Ordering::Relaxed)) };
+    let (acknowledged, ()) = tokio::try_join!(write, test)?;
+    assert_eq!(env.number("select count(*) from requests").await?, acknowledged);
+    Ok(())
+}
+
+#[tokio::test]
+async fn steps_that_time_out_behind_a_lock_are_retried() -> Result<()> {
+    let (env, pool) = prepare("neighbour steps", 1).await?;
+    let blocker = env.scope.connect().await?;
+    blocker.batch_execute("begin; select from stock for update").await?;
+    let test = async {
+        for (round, batch_size) in [(1, 1), (2, 4)] {
+            env.publish((1..=2).map(|seq| sequenced(&round.to_string(), seq, "two steps")).collect()).await?;
+            let running =
+                Running::start(consumer(&env, &pool, Handler::default()).batches(batch_size, STEP_LIMIT));
+            running.wait("both messages", |counts| counts.handled + counts.parked == 2).await?;
+            assert_eq!(running.stop().await?.parked, 0);
+            assert_eq!(env.number(HANDLED).await?, 2 * round);
+        }
+        Ok(())
+    };
+    with_neighbour(&env, &pool, test).await
+}
+
+#[tokio::test]
+async fn handlers_that_are_cancelled_at_random_take_effect_once() -> Result<()> {
+    const MESSAGES: i64 = 60;
+    let (env, pool) = prepare("neighbour random", 4).await?;
+    env.publish((0..MESSAGES).map(|number| message(&format!("E-{number}"), "random")).collect()).await?;
+    let handler = Arc::new(Handler::default());
+    let test = async {
+        // Dropping a consumer cancels its handlers, and the library's own statements.
+        for batch_size in [4, 1, 4] {
+            let running =
+                Running::start(consumer(&env, &pool, Arc::clone(&handler)).batches(batch_size, STEP_LIMIT));
+            running.wait_status(None).await?;
+            sleep(Duration::from_millis(fastrand::u64(..300))).await;
+        }
+        let running = Running::start(consumer(&env, &pool, Arc::clone(&handler)));
+        env.wait_number("select count(distinct id) from handled", MESSAGES).await?;
+        running.stop().await.map(drop)
+    };
+    with_neighbour(&env, &pool, test).await?;
+    assert_eq!(env.number(HANDLED).await?, MESSAGES);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_write_after_the_rollback_is_not_repeated() -> Result<()> {
+    let (env, pool) = prepare("neighbour outside", 2).await?;
+    env.publish(vec![message("E-1", "write outside")]).await?;
+    let running = Running::start(consumer(&env, &pool, Handler::default()));
+    with_neighbour(&env, &pool, running.wait("the message to be parked", |counts| counts.parked == 1))
+        .await?;
+    assert_eq!(env.number("select count::bigint from stock").await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_conflict_inside_anyhow_costs_no_attempt() -> Result<()> {
+    let (mut env, pool) = prepare("neighbour conflict", 2).await?;
+    env.settings.attempts = 1;
+    env.publish(vec![message("E-1", "conflict")]).await?;
+    let running = Running::start(consumer(&env, &pool, Handler::default()));
+    running.wait("the message", |counts| counts.handled + counts.parked == 1).await?;
+    assert_eq!(running.stop().await?.handled, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn sound_messages_cause_no_rollbacks() -> Result<()> {
+    let (env, pool) = prepare("neighbour rollbacks", 4).await?;
+    env.publish((0..50).map(|number| message(&format!("E-{number}"), "good")).collect()).await?;
+    let running = Running::start(consumer(&env, &pool, Handler::default()));
+    env.wait_number(HANDLED, 50).await?;
+    running.stop().await?;
+    // A session reports its statistics before it ends.
+    pool.close().await;
+    let sessions = "select count(*) from pg_stat_activity where datname = current_database()";
+    env.wait_number(&format!("{sessions} and backend_type = 'client backend'"), 1).await?;
+    let rollbacks =
+        env.number("select xact_rollback from pg_stat_database where datname = current_database()").await?;
+    assert!(rollbacks < 10, "{rollbacks} rollbacks, although only the checks at the start need one");
+    Ok(())
+}
