@@ -32,8 +32,9 @@ mod fallbacks;
 mod gap;
 mod handle;
 mod handle_error;
-mod heartbeat;
+mod heartbeats;
 mod job;
+mod judge;
 mod liveness;
 mod loan;
 mod outcome;
@@ -55,8 +56,10 @@ mod transaction;
 #[cfg(test)]
 mod url_tests;
 mod watch;
+mod watchdog;
 
 use std::marker::PhantomData;
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -134,7 +137,7 @@ pub struct Settings {
     pub check_sequence: bool,
     /// How long a message waits for missing predecessors before [`Handle::gap`] is called. Default: 30 s.
     pub early_wait: Duration,
-    /// How long one message may take, from claim to commit. Default: 60 s.
+    /// How long the handler may take for one message. A commit is never cancelled. Default: 60 s.
     pub handle_limit: Duration,
     /// How long a message may wait unacknowledged. The consumer then finishes running handlers and
     /// reconnects, which requeues all waiting messages. Keep the sum of this and `handle_limit` below the
@@ -404,13 +407,14 @@ impl<C, H> Consumer<C, H> {
         self
     }
 
-    /// Sets how long the database may stay silent before a connection counts as dead. The consumer then reports
-    /// [`NotReady::Database`], replaces its connections, and repeats the attempt without counting it.
+    /// Sets how long the database may stay silent. The consumer then reports [`NotReady::Database`], and soon gives up its
+    /// subscription until it can work again. If the server shows that the session is gone or idle, the consumer replaces its
+    /// connections and repeats the attempt without counting it.
     ///
     /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
     #[must_use]
     pub fn database_timeout(mut self, timeout: Duration) -> Self {
-        self.unshared().connections.timeout = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
+        self.unshared().connections.watchdog.deadline = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
         self
     }
 
@@ -455,6 +459,10 @@ impl<C, H> Consumer<C, H> {
             "partitions requires retry_for, which keeps an aggregate in order when its partition moves"
         );
         let _stop_on_drop = StopOnDrop(&self.0);
+        let mut watchdog = JoinSet::new();
+        let shared = Arc::clone(&self.0);
+        watchdog
+            .spawn(async move { tokio::join!(shared.connections.watchdog.run(), shared.send_heartbeats()) });
         let mut retries = JoinSet::new();
         if self.0.policy.defers() {
             retries.spawn(Dispatcher::new(Arc::clone(&self.0)).run());
@@ -463,12 +471,16 @@ impl<C, H> Consumer<C, H> {
             stop.await;
             self.0.request_stop();
         };
-        tokio::join!(self.consume(stop), retries.join_all());
+        let consume = async {
+            Box::pin(self.consume()).await;
+            self.0.cancel_notes().await;
+        };
+        tokio::join!(stop, consume, retries.join_all());
     }
 
-    /// Runs one session after another.
-    async fn consume(&self, stop: impl Future<Output = ()>) {
-        tokio::pin!(stop);
+    /// Runs one session after another, until the application asks to stop.
+    async fn consume(&self) {
+        let (shared, drain_limit) = (&self.0, self.0.settings.drain_limit);
         let mut last_logged = String::new();
         let mut outages = 0;
         let mut blocked = None;
@@ -476,36 +488,40 @@ impl<C, H> Consumer<C, H> {
             let opened = select! {
                 biased;
                 // Stopping cancels the connection attempt.
-                () = &mut stop => return,
-                opened = Box::pin(Session::open(Arc::clone(&self.0), &mut blocked)) => opened,
+                () = shared.stop_requested() => return,
+                opened = Box::pin(Session::open(Arc::clone(shared), &mut blocked)) => opened,
             };
             let outage = match opened {
-                Ok(mut session) => match session.run(stop.as_mut()).await {
-                    End::Stopped => {
-                        session.close(self.0.settings.drain_limit).await;
-                        drop(session);
-                        return self.0.cancel_notes().await;
+                Ok(mut session) => {
+                    let (outage, close_limit) = match session.run(pin!(shared.stop_requested())).await {
+                        End::Stopped => return session.close(drain_limit).await,
+                        End::Renewed => (None, REQUEST_TIMEOUT),
+                        End::Lost(outage) => (Some(outage), CLOSE_LIMIT),
+                    };
+                    if outage.is_some() {
+                        shared.health.set_subscription(outage.as_ref());
                     }
-                    End::Renewed => {
-                        blocked = session.take_blocked();
-                        session.close(REQUEST_TIMEOUT).await;
-                        continue;
+                    session.close(close_limit).await;
+                    select! {
+                        () = session.finish_tasks() => {}
+                        () = shared.stopped_for(drain_limit) => return,
                     }
-                    End::Lost(outage) => {
-                        blocked = session.take_blocked();
-                        self.0.health.set_deliveries(Some(&outage));
-                        session.close(CLOSE_LIMIT).await;
-                        if session.acknowledged_anything() {
-                            outages = 0;
-                            last_logged.clear();
-                        }
-                        outage
+                    blocked = session.take_blocked();
+                    if session.acknowledged_anything() {
+                        outages = 0;
+                        last_logged.clear();
                     }
-                },
-                Err(outage) => outage,
+                    outage
+                }
+                Err(outage) => Some(outage),
             };
-            self.0.health.set_deliveries(Some(&outage));
-            self.0.cancel_notes().await;
+            let Some(outage) = outage else { continue };
+            shared.health.set_subscription(Some(&outage));
+            select! {
+                biased;
+                () = shared.stop_requested() => return,
+                () = shared.cancel_notes() => {}
+            }
             let outage = outage.detail;
             if last_logged != outage {
                 tracing::warn!(queue = self.0.settings.queue, "consumer interrupted, reconnecting: {outage}");
@@ -514,19 +530,18 @@ impl<C, H> Consumer<C, H> {
             outages += 1;
             select! {
                 biased;
-                () = &mut stop => return,
+                () = shared.stop_requested() => return,
                 () = sleep(Retry::default().delay(outages)) => {}
             }
         }
     }
 }
 
-/// Changes the status to stopped and aborts the heartbeats when the future of [`Consumer::run`] ends or is dropped.
+/// Changes the status to stopped when the future of [`Consumer::run`] ends or is dropped.
 struct StopOnDrop<'a>(&'a Shared);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.request_stop();
-        self.0.liveness.beats().abort_all();
     }
 }

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 use tokio::time::{Instant, timeout};
@@ -10,9 +11,10 @@ use tracing::{Instrument as _, Span};
 
 use super::Shared;
 use super::claim::{Claim, Claimed};
+use super::connections::LOCK_WAIT;
 use super::errors::{
-    MAX_SOURCES, Panic, Summary, Unanswered, chain, describe, is_bad_argument, is_conflict, is_invalid,
-    sqlstate,
+    BoxError, MAX_SOURCES, Panic, Summary, Unanswered, chain, describe, is_bad_argument, is_conflict,
+    is_invalid, is_timeout, sqlstate,
 };
 use super::event::Event;
 use super::handle_error::HandleError;
@@ -29,6 +31,32 @@ pub(super) struct Turn {
     _exclusive: Option<OwnedRwLockWriteGuard<()>>,
 }
 
+/// Why a handler was cancelled.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Cancelled {
+    #[error("it was not handled within {0:?}")]
+    TooSlow(Duration),
+    /// The watchdog has evidence that the connection is dead.
+    #[error(transparent)]
+    Aborted(#[from] Unanswered),
+}
+
+impl From<Cancelled> for StepResult {
+    fn from(cancelled: Cancelled) -> Self {
+        match cancelled {
+            Cancelled::TooSlow(_) => Self::TimedOut(cancelled.to_string()),
+            Cancelled::Aborted(_) => Self::Outage(cancelled.to_string()),
+        }
+    }
+}
+
+/// How a transaction has ended. Judging an error can need its connection again.
+enum Ended {
+    Unclaimed(BoxError),
+    Failed(HandleError, State),
+    With(StepResult),
+}
+
 impl Shared {
     /// Waits until other handlers allow an attempt. Waiting for an exclusive turn keeps them from starting.
     pub(super) async fn turn(&self, exclusive: bool) -> Turn {
@@ -41,7 +69,7 @@ impl Shared {
     }
 
     /// Makes an attempt at one message. It waits for a turn unless it is given one, and leaves that in `turn`.
-    pub(super) async fn attempt(self: &Arc<Self>, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
+    pub(super) async fn attempt(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
         if let Some(defect) = self.defect(job) {
             return defect;
         }
@@ -51,31 +79,17 @@ impl Shared {
         }
         let mut loan = match self.connections.borrow().await {
             Ok(loan) => loan,
-            Err(error) => return StepResult::Outage(describe(&*error)),
+            Err(error) => return StepResult::unavailable(&error),
         };
-        let watch = loan.watch();
-        let (started, limit) = (Instant::now(), self.settings.handle_limit);
-        let attempt = async {
-            match &job.taken {
-                Some(taken) => {
-                    self.transact(&job.event, &Claim::for_retry(taken, &job.event.body), &mut loan).await
-                }
-                None => self.attempt_delivery(job, &mut loan).await,
+        let started = Instant::now();
+        let result = match &job.taken {
+            Some(taken) => {
+                Box::pin(self.transact(job, &Claim::for_retry(taken, &job.event.body), &mut loan)).await
             }
+            None => Box::pin(self.attempt_delivery(job, &mut loan)).await,
         };
-        let result = self.with_heartbeats(&watch, Box::pin(timeout(limit, attempt))).await;
         job.duration = started.elapsed();
-        // After a cancellation, the end of the loan closes the connection, which aborts its transaction.
-        match result {
-            Ok(Ok(result)) => result,
-            // The handler has not run, so the message is not at fault. The inbox may be locked, for example.
-            Ok(Err(_)) if watch.progress().backend.is_none() => {
-                StepResult::Outage(format!("the database has not answered the claim within {limit:?}"))
-            }
-            Ok(Err(_)) => StepResult::TimedOut(format!("it was not handled within {limit:?}")),
-            Err(error) if error.is::<Unanswered>() => StepResult::Outage(describe(&*error)),
-            Err(error) => StepResult::Lost(describe(&*error)),
-        }
+        result
     }
 
     /// Finds what keeps a message from being claimed at all.
@@ -100,16 +114,19 @@ impl Shared {
                 Err(error) if is_bad_argument(&*error) => {}
                 Ok(None) => {}
                 Ok(Some(refusal)) => return refusal,
-                Err(error) => return StepResult::Outage(describe(&*error)),
+                Err(error) => return self.before_handler(&error, loan).await,
             }
         }
-        let result = self.transact(&job.event, &claim, loan).await;
+        let result = self.transact(job, &claim, loan).await;
         match result {
             // Deferring the message removes the note.
             StepResult::Early | StepResult::Invalid(_) if claim.in_order => return result,
-            StepResult::Settled(Outcome::Stale) | StepResult::Early | StepResult::Invalid(_) => {
+            StepResult::Settled(Outcome::Stale)
+            | StepResult::Early
+            | StepResult::Invalid(_)
+            | StepResult::Contended => {
                 if let Err(error) = self.cancel_note(loan, claim.id).await {
-                    return StepResult::Outage(describe(&*error));
+                    return StepResult::unavailable(&error);
                 }
             }
             // The row of a completed id has no note.
@@ -121,36 +138,66 @@ impl Shared {
         result
     }
 
-    /// Claims, handles and commits, or rolls back.
-    async fn transact(&self, event: &Event, claim: &Claim<'_>, loan: &mut Loan<'_>) -> StepResult {
-        let (mut transaction, claimed) = match self.begin_claim(loan, claim, false).await {
-            Ok(begun) => begun,
-            Err(error) if is_invalid(&*error) => return StepResult::Invalid(describe(&*error)),
-            Err(error) if is_conflict(&*error) => return StepResult::Conflict(describe(&*error)),
-            Err(error) => return StepResult::Outage(describe(&*error)),
-        };
-        if let Some(result) = without_handler(claimed) {
-            transaction.abort().await;
-            return result;
+    /// Claims, handles and commits, or rolls back. If it leaves a transaction open, the end of the loan closes the
+    /// connection.
+    async fn transact(&self, job: &Job, claim: &Claim<'_>, loan: &mut Loan<'_>) -> StepResult {
+        match self.claim_and_handle(job, claim, loan).await {
+            Ended::Unclaimed(error) if is_invalid(&*error) => StepResult::Invalid(describe(&*error)),
+            Ended::Unclaimed(error) => self.before_handler(&error, loan).await,
+            Ended::With(result) => result,
+            // After a commit the outcome is unknown, and the next claim reveals it.
+            Ended::Failed(..) if loan.is_aborted() => {
+                Cancelled::Aborted(Unanswered(self.connections.watchdog.deadline)).into()
+            }
+            Ended::Failed(error, state) => after_handler(&error, loan.verify(state).await),
         }
-        let (error, state) = match self.call_handler(event, &mut transaction).await {
-            Ok(()) => match transaction.commit_guarded().await {
-                Ok(()) => return StepResult::Settled(Outcome::Process),
-                // After a connection error the outcome is unknown, and the next claim reveals it.
-                Err((error, _)) if error.is::<Unanswered>() => return StepResult::Outage(describe(&*error)),
-                Err((error, state)) => (HandleError::Transient(error), state),
-            },
-            Err(error) => (error, transaction.roll_back_guarded().await),
-        };
-        after_handler(&error, loan.verify(state).await)
     }
 
-    /// Runs the handler in its span. A panic fails only this message.
+    async fn claim_and_handle(&self, job: &Job, claim: &Claim<'_>, loan: &mut Loan<'_>) -> Ended {
+        let (mut transaction, claimed) = match self.begin_claim(loan, claim, false).await {
+            Ok(begun) => begun,
+            Err(error) => return Ended::Unclaimed(error),
+        };
+        self.health.note_claim(job.history.is_retry);
+        if let Some(result) = without_handler(claimed) {
+            transaction.abort().await;
+            return Ended::With(result);
+        }
+        let limit = self.settings.handle_limit;
+        match self.call_handler(&job.event, &mut transaction).await {
+            Ok(Ok(())) => match transaction.commit_guarded().await {
+                Ok(()) => Ended::With(StepResult::Settled(Outcome::Process)),
+                Err((error, state)) => Ended::Failed(HandleError::Transient(error), state),
+            },
+            // The rollback has to wait for any statement that the handler has left running.
+            Ok(Err(error)) => match timeout(limit, transaction.roll_back_guarded()).await {
+                Ok(state) => Ended::Failed(error, state),
+                Err(_) => Ended::With(Cancelled::TooSlow(limit).into()),
+            },
+            Err(cancelled) => Ended::With(cancelled.into()),
+        }
+    }
+
+    /// Classifies the error of a claim, or of the note that precedes it.
+    async fn before_handler(&self, error: &BoxError, loan: &mut Loan<'_>) -> StepResult {
+        if is_conflict(&**error) {
+            StepResult::Conflict(describe(&**error))
+        } else if !is_timeout(&**error) {
+            StepResult::unavailable(error)
+        } else if self.try_claim(loan, LOCK_WAIT).await.is_ok() {
+            StepResult::Contended
+        } else {
+            // Other messages cannot be claimed either. The inbox may be locked, for example.
+            StepResult::Outage(format!("the database has not answered the claim: {}", describe(&**error)))
+        }
+    }
+
+    /// Runs the handler in its span. A panic fails only this message. The outer error means that it was cancelled.
     pub(super) async fn call_handler(
         &self,
         event: &Event,
         transaction: &mut Transaction<'_>,
-    ) -> Result<(), HandleError> {
+    ) -> Result<Result<(), HandleError>, Cancelled> {
         let (mut span, started) = (Span::none(), Instant::now());
         let call = async {
             span = self.connections.driver.span(event);
@@ -162,10 +209,12 @@ impl Shared {
             }
             transaction.handle(event).instrument(span.clone()).await
         };
-        let result = Panic::catch("the handler", call).await;
+        let limit = self.settings.handle_limit;
+        let result = timeout(limit, Panic::catch("the handler", call)).await;
         self.metrics.handler_took(started.elapsed());
-        let result = result.unwrap_or_else(|panic| Err(HandleError::transient(panic)));
-        result.map_err(|failure| summarize(&span, event, failure))
+        let result = result.map_err(|_| Cancelled::TooSlow(limit))?;
+        let result = result.unwrap_or_else(|panic| Ok(Err(HandleError::transient(panic))))?;
+        Ok(result.map_err(|failure| summarize(&span, event, failure)))
     }
 }
 

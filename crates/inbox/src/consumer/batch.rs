@@ -60,10 +60,12 @@ impl Runner {
         let _turn = shared.turn(false).await;
         let mut loan = shared.connections.borrow().await?;
         let started = Instant::now();
-        let failure =
-            shared.with_heartbeats(&loan.watch(), self.attempt_batch(batch, &mut loan, outcomes)).await??;
+        let failure = self.attempt_batch(batch, &mut loan, outcomes).await?;
         let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
         if let Some((error, state)) = failure {
+            if loan.is_aborted() {
+                return Err(error.into());
+            }
             let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
             if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
                 return Err(error.into());
@@ -98,8 +100,8 @@ impl Runner {
         let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
         let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
         let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
-        let (mut transaction, mut claimed) =
-            timeout(limit, shared.begin_claim(loan, &claims[0], take_turn)).await??;
+        let (mut transaction, mut claimed) = shared.begin_claim(loan, &claims[0], take_turn).await?;
+        shared.health.note_claim(false);
         if let Err(error) =
             timeout(limit, declare_claims(&shared.inbox, &mut transaction, &claims[1..])).await?
         {
@@ -120,7 +122,7 @@ impl Runner {
             }
             if index > 0 {
                 delivery.batchable = false;
-                claimed = match timeout(limit, claim_next(&mut transaction)).await? {
+                claimed = match timeout(shared.claim_wait(), claim_next(&mut transaction)).await? {
                     Ok(next) => next,
                     Err(error) if is_guard_error(&*error) => {
                         let state = timeout(limit, transaction.roll_back_guarded()).await?;
@@ -140,12 +142,12 @@ impl Runner {
                 Verdict::Early | Verdict::Mismatch => break,
             });
             if verdict == Verdict::Process
-                && let Err(error) = timeout(limit, shared.call_handler(event, &mut transaction)).await?
+                && let Err(error) = shared.call_handler(event, &mut transaction).await?
             {
                 return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
             }
         }
-        match timeout(limit, transaction.commit_guarded()).await? {
+        match transaction.commit_guarded().await {
             Ok(()) => Ok(None),
             Err((error, state)) if is_guard_error(&*error) && outcomes.last() == Some(&Outcome::Process) => {
                 Ok(Some((HandleError::Transient(error), state)))

@@ -1,5 +1,7 @@
 //! The consumer's claims. With `retry_for`, they also ask whether the aggregate has deferred messages.
 
+use std::time::Duration;
+
 use tokio_postgres::types::Type;
 
 use super::Shared;
@@ -46,11 +48,23 @@ impl Shared {
     /// Checks that claims work, by claiming a dummy id and rolling back. The id is random, so that a process frozen
     /// during the check blocks no other.
     pub(super) async fn check_database(&self) -> Result<(), BoxError> {
-        let mut loan = self.connections.borrow().await?;
+        self.try_claim(&mut self.connections.borrow().await?, self.claim_wait()).await
+    }
+
+    /// Like [`Self::check_database`], with a given connection and limit.
+    pub(super) async fn try_claim(&self, loan: &mut Loan<'_>, lock_wait: Duration) -> Result<(), BoxError> {
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
         let claim = Claim { id: &id, in_order: self.policy.defers(), ..Claim::default() };
-        let (transaction, _) = self.begin_claim(&mut loan, &claim, false).await?;
-        transaction.roll_back().await
+        let mut transaction = loan.begin_guarded(lock_wait).await?;
+        match claim.make(&self.inbox, &mut transaction).await {
+            Ok(_) => transaction.roll_back().await,
+            Err(error) => Err(transaction.fail(error).await),
+        }
+    }
+
+    /// How long a claim may wait for a concurrent copy of its message.
+    pub(super) fn claim_wait(&self) -> Duration {
+        self.connections.claim_wait().min(self.settings.handle_limit)
     }
 
     /// Begins a transaction and claims a message in it.
@@ -62,10 +76,14 @@ impl Shared {
         claim: &Claim<'_>,
         take_turn: bool,
     ) -> Result<(Transaction<'a>, Claimed), BoxError> {
-        let mut transaction = loan.begin_guarded().await?;
+        let mut transaction = loan.begin_guarded(self.claim_wait()).await?;
         if take_turn {
             let call = "select pg_advisory_xact_lock(1886352245, hashtext(encode($1, 'hex')))::text";
-            transaction.query(call, &[(&self.inbox.consumer().as_bytes(), Type::BYTEA)]).await?;
+            if let Err(error) =
+                transaction.query(call, &[(&self.inbox.consumer().as_bytes(), Type::BYTEA)]).await
+            {
+                return Err(transaction.fail(error).await);
+            }
         }
         match claim.make(&self.inbox, &mut transaction).await {
             Ok(claimed) => Ok((transaction, claimed)),
@@ -101,7 +119,7 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Makes the claim in one round trip.
+    /// Makes the claim in one round trip, and then lifts the limit on its wait.
     async fn make(&self, inbox: &Inbox, transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
         let hash = content_sha256(self.body);
         let parameters: &Parameters<'_> = &[
@@ -116,7 +134,8 @@ impl<'a> Claim<'a> {
         ];
         let (call, parameters) =
             if self.in_order { (CLAIM_IN_ORDER, parameters) } else { (CLAIM, &parameters[..7]) };
-        let row = transaction.query_one(&format!("{call} as verdict, pg_backend_pid()"), parameters).await?;
+        let call = format!("{call} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true)");
+        let row = transaction.query_one(&call, parameters).await?;
         transaction.set_backend(row.try_get("pg_backend_pid")?);
         Ok(Claimed::parse(row.try_get("verdict")?)?)
     }

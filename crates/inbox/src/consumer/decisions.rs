@@ -60,6 +60,7 @@ fn observe(case: &Value, mode: &Value) -> Value {
     let before = recorder.handle().render();
 
     shared.decide(&mut job, &result(&case["result"], case));
+    shared.health.set_subscription(None);
     shared.health.set_deliveries(job.step.problem.as_ref());
     let (after, status) = (recorder.handle().render(), shared.health.status());
     assert!(
@@ -123,6 +124,8 @@ fn result(kind: &Value, case: &Value) -> StepResult {
         "locked" => StepResult::Locked(error),
         "parked" => StepResult::Parked,
         "unparkable" => StepResult::Unparkable(error),
+        "contended" => StepResult::Contended,
+        "crowded" => StepResult::Crowded(error),
         "outage" => StepResult::Outage(error),
         other => panic!("unknown result {other}"),
     }

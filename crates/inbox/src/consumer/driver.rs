@@ -8,8 +8,6 @@ pub(super) mod sqlx;
 #[cfg(feature = "sqlx-0_9")]
 pub(crate) mod sqlx_0_9;
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
 use tokio_postgres::types::FromSql;
 use tracing::Span;
@@ -18,6 +16,7 @@ use super::errors::BoxError;
 use super::event::Event;
 use super::handle::{Gap, GapAnswer};
 use super::handle_error::HandleError;
+use super::judge::Waiting;
 use crate::inbox::Parameters;
 
 pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
@@ -26,8 +25,8 @@ pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
 pub(super) trait Driver: Send + Sync {
     fn broker(&self) -> Answer<'_, lapin::Connection>;
 
-    /// Opens or borrows a connection within `limit`.
-    fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>>;
+    /// Opens or borrows a connection.
+    fn database(&self) -> Answer<'_, Box<dyn RawConnection>>;
 
     /// The application's pool, if the connections come from one.
     fn pool(&self) -> Option<&dyn Pool>;
@@ -39,9 +38,6 @@ pub(super) trait Driver: Send + Sync {
 
 /// A pool that belongs to the application.
 pub(super) trait Pool {
-    /// Whether all of its connections are in use.
-    fn is_exhausted(&self) -> bool;
-
     /// Closes its idle connections without waiting for the server.
     fn discard_idle(&self);
 }
@@ -81,11 +77,15 @@ pub(super) trait RawTransaction: Send {
     /// Disposes of a transaction that has ended.
     fn dismiss(self: Box<Self>);
 
-    /// Calls the handler.
-    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>>;
+    /// Calls the handler, and `on_answer` whenever the connection shows a sign of life.
+    fn handle<'a>(
+        &'a mut self,
+        event: &'a Event,
+        on_answer: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<(), HandleError>>;
 
-    /// Whether the server receives a request every few seconds while the handler runs.
-    fn pings(&self) -> bool;
+    /// Whether the client is waiting for the server if a handler's connection shows no sign of life.
+    fn waiting(&self) -> Waiting;
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -113,6 +113,16 @@ pub(super) enum Row {
 }
 
 impl Row {
+    pub(super) fn try_get_first(&self) -> Result<String, BoxError> {
+        match self {
+            Self::Postgres(row) => Ok(row.try_get(0)?),
+            #[cfg(feature = "sqlx")]
+            Self::Sqlx(row) => Ok(::sqlx::Row::try_get(row, 0)?),
+            #[cfg(feature = "sqlx-0_9")]
+            Self::Sqlx0_9(row) => Ok(::sqlx_0_9::Row::try_get(row, 0)?),
+        }
+    }
+
     pub(super) fn try_get<'a, T: FromSql<'a>>(&'a self, column: &str) -> Result<T, BoxError> {
         match self {
             Self::Postgres(row) => Ok(row.try_get(column)?),

@@ -25,6 +25,11 @@ pub(super) const UNDEFINED_FUNCTION: &str = "42883";
 #[error("the database has not answered within {0:?}")]
 pub(super) struct Unanswered(pub(super) Duration);
 
+/// A transaction got no connection, although the database is answering the loop's other ones.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Crowded(pub(super) String);
+
 /// An error that is reduced to its description and its SQLSTATE.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
@@ -114,6 +119,11 @@ pub(super) fn is_locked(error: &AnyError) -> bool {
     sqlstate(error) == "55P03" || is_conflict(error)
 }
 
+/// Whether a statement has reached `lock_timeout` or `statement_timeout`.
+pub(super) fn is_timeout(error: &AnyError) -> bool {
+    matches!(sqlstate(error), "55P03" | "57014")
+}
+
 /// Whether an argument is out of range, or is text that the database cannot store.
 pub(super) fn is_bad_argument(error: &AnyError) -> bool {
     matches!(sqlstate(error), "PR004" | "22021" | "22P05")
@@ -128,6 +138,11 @@ pub(super) fn is_invalid(error: &AnyError) -> bool {
 pub(super) fn is_disconnect(error: &AnyError) -> bool {
     let code = sqlstate(error);
     code.is_empty() || code.starts_with("57P") || code.starts_with("08")
+}
+
+/// Whether the error can mean that a pool, a pooler or the server has no connection to spare.
+pub(super) fn is_refusal(error: &AnyError) -> bool {
+    is_disconnect(error) || sqlstate(error) == "53300"
 }
 
 /// Whether the server has refused a read-write transaction, as a standby does.

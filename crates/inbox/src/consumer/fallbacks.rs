@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::driver::Row;
 use super::errors::{BoxError, UNDEFINED_FUNCTION, sqlstate};
 use super::transaction::Transaction;
 
@@ -29,8 +28,8 @@ impl Fallbacks {
         Ok(is_needed)
     }
 
-    /// Returns the row of a call that detects crashes or freezes, or `None` if the inbox does not have the function.
-    pub(super) fn optional(&self, answer: Result<Row, BoxError>) -> Result<Option<Row>, BoxError> {
+    /// Returns the result of a call that detects crashes or freezes, or `None` if the inbox does not have the function.
+    pub(super) fn optional<T>(&self, answer: Result<T, BoxError>) -> Result<Option<T>, BoxError> {
         match answer {
             Err(error) if sqlstate(&*error) == UNDEFINED_FUNCTION => {
                 if !self.warned.swap(true, Ordering::Relaxed) {

@@ -1,40 +1,29 @@
 //! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::select;
 use tokio_postgres::types::{ToSql, Type};
 
 use super::Shared;
 use super::claim::Claim;
-use super::errors::{BoxError, describe};
+use super::errors::{BoxError, Unanswered, describe};
 use super::loan::Loan;
 use super::result::StepResult;
 use crate::inbox::{Failed, Parameters};
 
-/// How long a shutdown or the end of a session may be delayed in order to record that a handler has not crashed.
+/// How long a shutdown may be delayed in order to record that a handler has not crashed.
 pub(super) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Liveness {
-    /// When a slow attempt last sent a heartbeat.
-    pub(super) last_beat: Arc<tokio::sync::Mutex<Option<Instant>>>,
-    beats: Mutex<JoinSet<()>>,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
 }
 
 impl Liveness {
-    /// Returns the tasks of the heartbeats that are still running.
-    pub(super) fn beats(&self) -> MutexGuard<'_, JoinSet<()>> {
-        let mut beats = self.beats.lock().unwrap_or_else(PoisonError::into_inner);
-        while beats.try_join_next().is_some() {}
-        beats
-    }
-
     pub(super) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
         self.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -62,7 +51,7 @@ impl Shared {
         let consumer = self.inbox.consumer();
         let parameters: &Parameters<'_> =
             &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
-        let Some(row) = self.fallbacks.optional(loan.call(call, parameters).await)? else {
+        let Some(row) = self.fallbacks.optional(loan.call_impatiently(call, parameters).await)? else {
             return Ok(None);
         };
         Ok(match row.try_get("verdict")? {
@@ -91,7 +80,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Keeps the handlers that a session has aborted from being counted as crashes.
+    /// Keeps the attempts that a session has left unfinished from being counted as crashes.
     pub(super) async fn cancel_notes(&self) {
         let ids = self.liveness.noted().clone();
         if ids.is_empty() {
@@ -104,7 +93,11 @@ impl Shared {
             }
             Ok::<_, BoxError>(())
         };
-        if let Err(error) = timeout(CANCEL_LIMIT, cancel).await.unwrap_or_else(|late| Err(late.into())) {
+        let result = select! {
+            result = cancel => result,
+            () = self.stopped_for(CANCEL_LIMIT) => Err(Unanswered(CANCEL_LIMIT).into()),
+        };
+        if let Err(error) = result {
             tracing::warn!("an interrupted handler may count as an attempt: {}", describe(&*error));
         }
     }

@@ -31,6 +31,10 @@ const WHILE_HELD: Retry =
 
 const ONE_SECOND: Pause = Pause::exactly(Duration::from_secs(1));
 
+/// The pause of a message that another process is handling.
+const WHILE_CONTENDED: Pause = Pause::exactly(Duration::from_secs(5));
+
+pub(super) const CONTENDED: &str = "another transaction holds this message or its aggregate";
 const EARLY: &str = "earlier messages of its aggregate are missing";
 const MISMATCH: &str = "its id was completed with other content";
 pub(super) const FULL: &str = "Consuming is paused, because the deferred messages have reached their limit. Find the \
@@ -105,7 +109,7 @@ impl Policy {
                 Step::store(Cause::Failed, error)
             }
             StepResult::Poison { error, .. } => Step::store(Cause::Poison, error),
-            StepResult::Locked(_) => {
+            StepResult::Locked(_) | StepResult::Crowded(_) => {
                 Step { problem: last_step.problem.clone().filter(Problem::is_full), ..last.after(ONE_SECOND) }
             }
             StepResult::Outage(error) => {
@@ -150,6 +154,7 @@ fn parking(settings: &Settings, last: &Action, history: &mut History, result: &S
         (StepResult::Handled, _) => Step::acknowledge(Outcome::Duplicate),
         // Another process may handle the predecessor. After `early_wait`, the handler is asked about the gap.
         (StepResult::Early, _) => Action::WaitForPredecessor.after(ONE_SECOND),
+        (StepResult::Contended, _) => Action::Wait.after(WHILE_CONTENDED),
         (StepResult::Gap(error), _) => Step::park(Reason::Early, error, None),
         (StepResult::Mismatch, _) => Step::park(Reason::Mismatch, MISMATCH, None),
         (StepResult::Invalid(error), _) => Step::park(Reason::Poison, error, None),
@@ -168,6 +173,8 @@ fn deferring(last: &Action, history: &mut History, result: &StepResult) -> Step 
     match (result, last.failure().map(|failure| failure.cause)) {
         (StepResult::Behind, _) => Step::new(Action::Store(None)),
         (StepResult::Early, _) => Step::store(Cause::Early, EARLY),
+        // Unlike a failure, this reason needs no lock that the other transaction may have.
+        (StepResult::Contended, _) => Step::store(Cause::Early, CONTENDED),
         (StepResult::Mismatch, _) => Step::store(Cause::Mismatch, MISMATCH),
         (StepResult::Invalid(error), _) => Step::store(Cause::Poison, error),
         (StepResult::BadProperty(error), _) => Step::store(Cause::BadProperty, error),

@@ -11,7 +11,7 @@ use super::counters::ConsumerMetrics;
 use super::event::Event;
 use super::job::Job;
 use super::outcome::Outcome;
-use super::policy::FULL;
+use super::policy::{CONTENDED, FULL};
 use super::result::StepResult;
 use super::step::Action;
 
@@ -93,6 +93,10 @@ impl Reporter {
                 warn!(message_id, aggregate, "message delayed by an outage: {error}");
             }
             StepResult::Locked(error) => warn!(message_id, aggregate, "waiting for a lock: {error}"),
+            StepResult::Contended => warn!(message_id, aggregate, "waiting for a lock: {CONTENDED}"),
+            StepResult::Crowded(error) => {
+                warn!(message_id, aggregate, "waiting for a database connection: {error}")
+            }
             StepResult::Counted(failed) => warn!(message_id, aggregate, error, "failure {}", failed.attempts),
             StepResult::Retrying | StepResult::Blocked if error.is_some() => {
                 warn!(message_id, aggregate, reason, error, "deferred for a retry");

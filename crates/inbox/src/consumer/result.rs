@@ -1,5 +1,6 @@
 //! What an attempt or a step tells the policy.
 
+use super::errors::{BoxError, Crowded, describe};
 use super::outcome::Outcome;
 use crate::inbox::Failed;
 
@@ -26,6 +27,8 @@ pub(super) enum StepResult {
     Suspect,
     /// Crashes have used up the attempts.
     Crashed(String, Failed),
+    /// Another transaction holds the message or its aggregate.
+    Contended,
 
     // An attempt was rolled back.
     /// The handler failed, and another attempt may succeed.
@@ -42,7 +45,7 @@ pub(super) enum StepResult {
     Conflict(String),
     /// The handler lost its connection.
     Lost(String),
-    /// The attempt has exceeded `handle_limit`.
+    /// The handler has exceeded `handle_limit`.
     TimedOut(String),
     /// A shutdown has ended a retry.
     Interrupted,
@@ -71,4 +74,14 @@ pub(super) enum StepResult {
 
     /// An attempt or a step could not use the database.
     Outage(String),
+    /// There was no free connection, although the database is answering other transactions.
+    Crowded(String),
+}
+
+impl StepResult {
+    /// The result of an attempt or a step that could not use the database.
+    pub(super) fn unavailable(error: &BoxError) -> Self {
+        let text = describe(&**error);
+        if error.is::<Crowded>() { Self::Crowded(text) } else { Self::Outage(text) }
+    }
 }

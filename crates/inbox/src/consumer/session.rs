@@ -1,7 +1,7 @@
 //! The event loop of one broker connection: receives deliveries, starts workers and sends acknowledgements.
 //!
-//! The broker redelivers whatever a session has not acknowledged, so a lost session simply drops its messages
-//! and rolls back its open transactions.
+//! The broker redelivers whatever a session has not acknowledged, so a lost session drops the messages that are
+//! waiting. It lets the running attempts finish, because nothing suggests that their transactions are at fault.
 //!
 //! Every subscription counts as a delivery of the messages it receives, and a quorum queue drops a message after
 //! too many. A session therefore subscribes only when the database works and whatever blocked the previous
@@ -20,12 +20,13 @@ use lapin::types::ShortString;
 use postrider_amqp::with_server_version;
 use tokio::select;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use super::batch::BatchEnd;
 use super::errors::{BoxError, describe};
 use super::event::Event;
 use super::job::Job;
+use super::judge::must_resign;
 use super::outcome::Outcome;
 use super::parking::ParkingPublisher;
 use super::retry::Outage;
@@ -34,6 +35,7 @@ use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::status::{NotReady, Problem};
 use super::step::Action;
 use super::subscription::Subscription;
+use super::watchdog::TICK;
 use super::{REQUEST_TIMEOUT, Shared};
 
 /// Why a session ended.
@@ -47,7 +49,7 @@ pub(super) enum End {
 }
 
 /// The state of a session that starts no new work and waits for running handlers. A shutdown waits for
-/// `drain_limit`. A renewal waits for `handle_limit`, because a slow handler would otherwise never finish.
+/// `drain_limit`. A renewal waits for `handle_limit`, so that it can acknowledge what a slow handler has done.
 struct Draining {
     end: End,
     until: Instant,
@@ -80,19 +82,21 @@ pub(super) struct Session {
     waiting_for_room: VecDeque<(Key, Delivery)>,
     /// A message that was finished before subscribing. Its redelivery only needs an acknowledgement.
     already_done: Option<Arc<Event>>,
+    /// Wakes the loop to check whether it must give up its subscription.
+    ticks: Interval,
 }
 
 impl Session {
     /// Connects to both servers. If an outage blocked a message in the previous session, that message is processed
     /// from memory first, and stays in `blocked` for as long as the outage lasts.
     pub(super) async fn open(shared: Arc<Shared>, blocked: &mut Option<Delivery>) -> Result<Self, Problem> {
-        open_step(NotReady::Database, shared.check_database()).await?;
-        if shared.partitions.is_some() {
-            open_step(NotReady::Database, shared.adopt_partitions()).await?;
-        }
+        shared
+            .wait_until_able()
+            .await
+            .map_err(|error| open_problem(NotReady::Database, &describe(&*error)))?;
         shared.warn_of_stranded().await;
         let (connection, version) =
-            with_server_version(open_step(NotReady::Broker, shared.connections.driver.broker())).await;
+            with_server_version(broker_step(shared.connections.driver.broker())).await;
         let connection = Arc::new(connection?);
         if let Some(partitions) = &shared.partitions {
             partitions.warn_if_unbalanced(&shared.settings.queue, version.as_deref());
@@ -112,7 +116,7 @@ impl Session {
                 match &job.step.problem {
                     None if job.suspects_outage() => {}
                     None => break,
-                    Some(problem) if problem.is_full() => shared.health.set_deliveries(Some(problem)),
+                    Some(problem) if problem.is_full() => shared.health.set_subscription(Some(problem)),
                     Some(Problem { reason, detail }) => {
                         let id = &job.event.message_id;
                         return Err(Problem::new(*reason, format!("process message {id:?}: {detail}")));
@@ -125,8 +129,11 @@ impl Session {
         }
         let events = connection.events_listener().boxed();
         let subscription = Subscription::prepare(&connection, &shared.settings, shared.partitions.as_ref());
-        let subscription = open_step(NotReady::Broker, subscription).await?;
+        let subscription = broker_step(subscription).await?;
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
+            ticks,
             shared,
             connection,
             events,
@@ -159,12 +166,12 @@ impl Session {
         let subscribed = select! {
             biased;
             () = stop.as_mut() => return End::Stopped,
-            subscribed = open_step(NotReady::Broker, self.subscription.start(&self.connection)) => subscribed,
+            subscribed = broker_step(self.subscription.start(&self.connection)) => subscribed,
         };
         if let Err(problem) = subscribed {
             return End::Lost(problem);
         }
-        self.shared.health.set_deliveries(None);
+        self.shared.health.set_subscription(None);
         let mut draining: Option<Draining> = None;
         loop {
             let lost = match &mut draining {
@@ -173,17 +180,38 @@ impl Session {
                     self.step(stop.as_mut(), &mut draining).await.err()
                 }
                 Some(_) if self.tasks.is_empty() => return draining.map_or(End::Stopped, |state| state.end),
+                Some(Draining { end: End::Renewed, until }) if *until <= Instant::now() => {
+                    return End::Renewed;
+                }
                 Some(state) => self.drain(stop.as_mut(), state).await.err(),
             };
             self.draining.store(draining.is_some(), Ordering::Relaxed);
             self.shared.metrics.set_in_progress(self.tasks.len());
             match (lost, &draining) {
-                (None, _) => {}
+                (None, Some(Draining { end: End::Stopped, .. })) => {}
+                (None, _) => {
+                    if let Some(problem) = self.reason_to_resign() {
+                        return End::Lost(problem);
+                    }
+                }
                 // Do not reconnect during shutdown.
                 (Some(_), Some(Draining { end: End::Stopped, .. })) => return End::Stopped,
                 (Some(outage), _) => return End::Lost(Problem::new(NotReady::Broker, describe(&*outage))),
             }
         }
+    }
+
+    /// A loop that cannot use the database leaves its messages to other processes.
+    fn reason_to_resign(&self) -> Option<Problem> {
+        let (problem, unable) = self.shared.health.database_problem()?;
+        let holds =
+            !self.tasks.is_empty() || !self.waiting_for_room.is_empty() || self.scheduler.oldest().is_some();
+        must_resign(unable, self.shared.connections.watchdog.deadline, holds).then(|| {
+            Problem::new(
+                NotReady::Database,
+                format!("the queue is left to other consumers: {}", problem.detail),
+            )
+        })
     }
 
     async fn step(
@@ -212,6 +240,7 @@ impl Session {
                 let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
                 *draining = Some(Draining { end: End::Renewed, until });
             }
+            _ = self.ticks.tick() => {}
             delivery = self.subscription.next() => {
                 let delivery = delivery?;
                 let tag = delivery.delivery_tag;
@@ -249,7 +278,7 @@ impl Session {
         Draining { end: End::Stopped, until: Instant::now() + self.shared.settings.drain_limit }
     }
 
-    /// Waits for one running handler, or aborts all of them at the deadline.
+    /// Waits for one running handler, or aborts all of them at the deadline of a shutdown.
     async fn drain(
         &mut self,
         stop: Pin<&mut impl Future<Output = ()>>,
@@ -265,21 +294,35 @@ impl Session {
                 done => self.settle(done?),
             },
             event = self.events.next() => check_event(event)?,
-            () = sleep_until(draining.until) => self.tasks.abort_all(),
+            _ = self.ticks.tick() => {}
+            () = sleep_until(draining.until), if matches!(draining.end, End::Stopped) => self.tasks.abort_all(),
         }
         Ok(())
     }
 
-    /// Aborts the workers, acknowledges what is settled and closes the connection. This needs a timeout, because a
-    /// resource alarm blocks a connection that has published.
+    /// Acknowledges what is settled and closes the connection. This needs a timeout, because a resource alarm
+    /// blocks a connection that has published.
     pub(super) async fn close(&mut self, limit: Duration) {
-        self.tasks.abort_all();
+        self.draining.store(true, Ordering::Relaxed);
         // The results do not matter, because the connection is dropped next and the broker redelivers.
         let _ = timeout(limit, async {
             let _ = self.subscription.flush().await;
             self.connection.close(200, ShortString::default()).await
         })
         .await;
+    }
+
+    /// Waits for the attempts that are still running after [`Self::close`]. This is cancel safe.
+    ///
+    /// Aborting them would repeat healthy handlers, and leave the server a session for each commit that awaits a standby.
+    pub(super) async fn finish_tasks(&mut self) {
+        while let Some(done) = self.tasks.join_next().await {
+            // The broker redelivers the message of a task that has panicked.
+            if let Ok(done) = done {
+                self.settle(done);
+            }
+            self.shared.metrics.set_in_progress(self.tasks.len());
+        }
     }
 
     /// Starts a worker for each due message or batch, up to the concurrency limit.
@@ -406,6 +449,22 @@ impl Session {
     }
 }
 
+impl Shared {
+    /// Fails unless a claim succeeds. It also waits for retries that are in trouble, which would end the subscription.
+    async fn wait_until_able(&self) -> Result<(), BoxError> {
+        self.check_database().await?;
+        while let Some((problem, _)) = self.health.database_problem() {
+            self.health.set_subscription(Some(&problem));
+            sleep(2 * TICK).await;
+            self.check_database().await?;
+        }
+        if self.partitions.is_some() {
+            self.adopt_partitions().await?;
+        }
+        Ok(())
+    }
+}
+
 impl Drop for Session {
     fn drop(&mut self) {
         // The first poll starts to close the connection. The subscription must not be dropped before that.
@@ -415,17 +474,18 @@ impl Drop for Session {
     }
 }
 
-/// Runs one step of opening a session with a timeout, and formats its error for the log.
-async fn open_step<T>(
-    reason: NotReady,
-    step: impl Future<Output = Result<T, BoxError>>,
-) -> Result<T, Problem> {
+/// Runs a request to the broker while a session opens, with a timeout, and formats its error for the log.
+async fn broker_step<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, Problem> {
     let error = match timeout(REQUEST_TIMEOUT, step).await {
         Ok(Ok(opened)) => return Ok(opened),
         Ok(Err(error)) => describe(&*error),
         Err(_) => format!("no answer within {REQUEST_TIMEOUT:?}"),
     };
-    Err(Problem::new(reason, format!("open the session: {error}")))
+    Err(open_problem(NotReady::Broker, &error))
+}
+
+fn open_problem(reason: NotReady, error: &str) -> Problem {
+    Problem::new(reason, format!("open the session: {error}"))
 }
 
 /// Returns an error if a lapin event means that the connection is lost.

@@ -2,6 +2,9 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::counters::ConsumerMetrics;
 use super::errors::describe;
@@ -45,12 +48,16 @@ pub(super) struct Problem {
     pub(super) detail: String,
 }
 
-#[derive(Debug)]
+/// Each part of the loop clears only its own problem, so that one that works cannot hide another.
+#[derive(Debug, Default)]
 struct State {
     stopped: bool,
+    subscription: Option<Problem>,
     deliveries: Option<Problem>,
     retries: Option<Problem>,
-    connections: Option<Problem>,
+    watchdog: Option<Problem>,
+    /// When the database was first found unusable without a break, and for how long it had been so by then.
+    unable: Option<(Instant, Duration)>,
 }
 
 impl Problem {
@@ -70,13 +77,18 @@ impl Problem {
 impl Health {
     pub(super) fn new(metrics: Arc<ConsumerMetrics>) -> Self {
         let starting = Problem::new(NotReady::Starting, "the consumer has not subscribed yet");
-        let state = State { stopped: false, deliveries: Some(starting), retries: None, connections: None };
+        let state = State { subscription: Some(starting), ..State::default() };
         Self { state: Arc::new(Mutex::new(state)), metrics }
     }
 
     /// Returns the current status. This performs no I/O.
     pub fn status(&self) -> Status {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).status()
+    }
+
+    /// Sets why the consumer has no subscription. The problems of the previous one's deliveries no longer apply.
+    pub(super) fn set_subscription(&self, problem: Option<&Problem>) {
+        self.update(|state| (state.subscription, state.deliveries) = (problem.cloned(), None));
     }
 
     /// Sets what keeps the consumer from handling the broker's deliveries.
@@ -89,9 +101,30 @@ impl Health {
         self.update(|state| std::mem::replace(&mut state.retries, problem.cloned())).as_ref() != problem
     }
 
-    /// Sets why the consumer's database connections cannot be trusted.
-    pub(super) fn set_connections(&self, problem: Option<Problem>) {
-        self.update(|state| state.connections = problem);
+    /// Notes that a delivery or a retry has been claimed. An earlier outage is over, however long its handler takes.
+    pub(super) fn note_claim(&self, is_retry: bool) {
+        self.update(|state| {
+            let slot = if is_retry { &mut state.retries } else { &mut state.deliveries };
+            slot.take_if(|problem| problem.reason == NotReady::Database);
+        });
+    }
+
+    /// Reports a wait for the database that has already `lasted` too long.
+    pub(super) fn set_overdue(&self, problem: Problem, lasted: Duration) {
+        self.update(|state| {
+            state.watchdog = Some(problem);
+            state.unable = Some((Instant::now(), lasted.max(state.unable_for())));
+        });
+    }
+
+    pub(super) fn clear_overdue(&self) {
+        self.update(|state| state.watchdog = None);
+    }
+
+    /// Returns what keeps the consumer's work from using the database, and for how long that has been so.
+    pub(super) fn database_problem(&self) -> Option<(Problem, Duration)> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        Some((state.database_problem()?.clone(), state.unable_for()))
     }
 
     pub(super) fn set_stopped(&self) {
@@ -101,6 +134,9 @@ impl Health {
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
+        state.unable = state
+            .database_problem()
+            .map(|_| state.unable.unwrap_or_else(|| (Instant::now(), Duration::ZERO)));
         self.metrics.connected(state.status().is_ready());
         result
     }
@@ -111,8 +147,20 @@ impl State {
         Status(if self.stopped {
             Some(Problem::new(NotReady::Stopped, "the consumer has been asked to stop"))
         } else {
-            self.deliveries.as_ref().or(self.retries.as_ref()).or(self.connections.as_ref()).cloned()
+            self.subscription.iter().chain(self.problems_of_work()).next().cloned()
         })
+    }
+
+    fn problems_of_work(&self) -> impl Iterator<Item = &Problem> {
+        [&self.deliveries, &self.retries, &self.watchdog].into_iter().flatten()
+    }
+
+    fn database_problem(&self) -> Option<&Problem> {
+        self.problems_of_work().find(|problem| problem.reason == NotReady::Database)
+    }
+
+    fn unable_for(&self) -> Duration {
+        self.unable.map_or(Duration::ZERO, |(since, before)| before + since.elapsed())
     }
 }
 

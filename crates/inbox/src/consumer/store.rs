@@ -43,7 +43,10 @@ impl Shared {
                 (&job.event.message_id, Type::TEXT),
                 (text, Type::TEXT),
             ];
-            match loan.call("select * from postrider.inbox_record_failure($1, $2, $3)", parameters).await {
+            match loan
+                .call_impatiently("select * from postrider.inbox_record_failure($1, $2, $3)", parameters)
+                .await
+            {
                 Ok(row) => {
                     let Some(attempts) = row.try_get("attempts")? else { return Ok(StepResult::Handled) };
                     return Ok(StepResult::Counted(Failed {
@@ -76,7 +79,7 @@ impl Shared {
             (&claim.seq, Type::INT8),
             (&claim.source, Type::TEXT),
         ];
-        match loan.call(SET_BASELINE, parameters).await {
+        match loan.call_impatiently(SET_BASELINE, parameters).await {
             Err(error) if !can_skip_baseline(sqlstate(&*error)) => Err(error),
             _ => Ok(()),
         }
@@ -96,6 +99,5 @@ impl Shared {
 
 /// Classifies an error of a write.
 pub(super) fn unsaved(error: &BoxError) -> StepResult {
-    let error = &**error;
-    if is_locked(error) { StepResult::Locked(describe(error)) } else { StepResult::Outage(describe(error)) }
+    if is_locked(&**error) { StepResult::Locked(describe(&**error)) } else { StepResult::unavailable(error) }
 }

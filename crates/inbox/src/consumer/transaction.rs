@@ -1,18 +1,16 @@
-//! The consumer's transactions. Each of the library's requests in them has a deadline.
+//! The consumer's transactions. The watchdog sees each wait in them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-use tokio::time::{Instant, timeout_at};
 
 use super::connections::Connections;
 use super::driver::{Answer, Ending, RawTransaction, Row};
 use super::errors::{
-    BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, sqlstate,
+    BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, is_timeout, sqlstate,
 };
 use super::event::Event;
 use super::handle_error::HandleError;
-use super::watch::Watch;
+use super::judge::Phase;
+use super::watchdog::Watched;
 use crate::inbox::Parameters;
 
 /// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
@@ -37,7 +35,7 @@ pub(super) enum State {
 /// What the transactions of a loan have done to its connection.
 pub(super) struct Usage<'a> {
     pub(super) connections: &'a Connections,
-    pub(super) watch: Arc<Watch>,
+    pub(super) watch: Watched<'a>,
     /// A transaction has begun, and the server has not confirmed its end.
     is_open: AtomicBool,
     /// A statement has failed for a reason that can lie in the session, so a new one may do better.
@@ -45,8 +43,7 @@ pub(super) struct Usage<'a> {
 }
 
 impl<'a> Usage<'a> {
-    pub(super) fn new(connections: &'a Connections) -> Self {
-        let watch = Arc::new(Watch::new(connections.next_loan()));
+    pub(super) fn new(connections: &'a Connections, watch: Watched<'a>) -> Self {
         Self { connections, watch, is_open: AtomicBool::new(false), is_suspect: AtomicBool::new(false) }
     }
 
@@ -62,18 +59,8 @@ impl<'a> Usage<'a> {
         !self.is_open() && !self.is_suspect.load(Ordering::Relaxed)
     }
 
-    /// Waits for an answer. The time starts again whenever a heartbeat sees the server working on the request.
-    pub(super) async fn wait<T>(&self, mut answer: Answer<'_, T>) -> Result<T, BoxError> {
-        let limit = self.connections.timeout;
-        let mut since = Some(Instant::now());
-        while let Some(start) = since {
-            if let Ok(result) = timeout_at(start + limit, &mut answer).await {
-                return result;
-            }
-            since = self.watch.progress().active_at.filter(|active| *active > start);
-        }
-        self.connections.on_dead(&Unanswered(limit));
-        Err(Unanswered(limit).into())
+    pub(super) async fn wait<T>(&self, phase: Phase, answer: Answer<'_, T>) -> Result<T, BoxError> {
+        self.watch.wait(phase, answer).await.inspect(|_| self.watch.note_answer())
     }
 }
 
@@ -93,7 +80,7 @@ impl<'a> Transaction<'a> {
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Option<Row>, BoxError> {
-        self.usage.wait(self.raw.query(statement, parameters)).await
+        self.usage.wait(Phase::Library, self.raw.query(statement, parameters)).await
     }
 
     pub(super) async fn query_one(
@@ -106,18 +93,25 @@ impl<'a> Transaction<'a> {
 
     /// Runs statements without parameters, and returns the first value.
     pub(super) async fn execute(&mut self, statements: &str) -> Result<Option<String>, BoxError> {
-        self.usage.wait(self.raw.execute(statements)).await
+        self.usage.wait(Phase::Library, self.raw.execute(statements)).await
     }
 
     /// Tells the heartbeats which of the server's processes has made the claim.
     pub(super) fn set_backend(&self, backend: i32) {
-        let mut progress = self.usage.watch.progress();
-        (progress.backend, progress.pings) = (Some(backend), self.raw.pings());
+        self.usage.watch.set_backend(backend);
     }
 
-    pub(super) async fn handle(&mut self, event: &Event) -> Result<(), HandleError> {
-        self.raw.handle(event).await?;
-        if self.raw.is_given_up() { Err(HandleError::transient(GIVEN_UP)) } else { Ok(()) }
+    /// Returns the handler's result, unless the watchdog aborts it.
+    pub(super) async fn handle(&mut self, event: &Event) -> Result<Result<(), HandleError>, Unanswered> {
+        let watch = &self.usage.watch;
+        let on_answer = || watch.note_answer();
+        let result =
+            watch.run(Phase::Handler, self.raw.waiting(), self.raw.handle(event, &on_answer)).await?;
+        Ok(if result.is_ok() && self.raw.is_given_up() {
+            Err(HandleError::transient(GIVEN_UP))
+        } else {
+            result
+        })
     }
 
     pub(super) async fn commit(self) -> Result<(), BoxError> {
@@ -130,7 +124,8 @@ impl<'a> Transaction<'a> {
 
     /// Rolls back after one of the library's statements has failed, and returns that error.
     pub(super) async fn fail(self, error: BoxError) -> BoxError {
-        if !(is_invalid(&*error) || is_locked(&*error) || sqlstate(&*error) == UNDEFINED_FUNCTION) {
+        let is_about_others = is_locked(&*error) || is_timeout(&*error);
+        if !(is_invalid(&*error) || is_about_others || sqlstate(&*error) == UNDEFINED_FUNCTION) {
             self.usage.is_suspect.store(true, Ordering::Relaxed);
         }
         if !is_disconnect(&*error) {
@@ -146,8 +141,7 @@ impl<'a> Transaction<'a> {
 
     /// Commits a handler's transaction.
     pub(super) async fn commit_guarded(mut self) -> Result<(), (BoxError, State)> {
-        let Err(error) = self.usage.wait(self.raw.end(Some("close postrider_guard"), Ending::Commit)).await
-        else {
+        let Err(error) = self.send_end(Some("close postrider_guard"), Ending::Commit).await else {
             self.dismiss();
             return Ok(());
         };
@@ -168,11 +162,7 @@ impl<'a> Transaction<'a> {
         if self.raw.is_given_up() {
             return State::GivenUp;
         }
-        match self
-            .usage
-            .wait(self.raw.end(Some("rollback to savepoint postrider_guard"), Ending::Rollback))
-            .await
-        {
+        match self.send_end(Some("rollback to savepoint postrider_guard"), Ending::Rollback).await {
             Ok(()) => {
                 self.dismiss();
                 State::Open
@@ -186,9 +176,17 @@ impl<'a> Transaction<'a> {
     }
 
     async fn end(mut self, ending: Ending) -> Result<(), BoxError> {
-        self.usage.wait(self.raw.end(None, ending)).await?;
+        self.send_end(None, ending).await?;
         self.dismiss();
         Ok(())
+    }
+
+    async fn send_end(&mut self, check: Option<&str>, ending: Ending) -> Result<(), BoxError> {
+        let phase = match ending {
+            Ending::Commit => Phase::Commit,
+            Ending::Rollback => Phase::Library,
+        };
+        self.usage.wait(phase, self.raw.end(check, ending)).await
     }
 
     fn dismiss(self) {

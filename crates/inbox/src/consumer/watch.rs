@@ -1,78 +1,103 @@
-//! Decides from the server's view of a session whether its connection is dead. It performs no I/O.
+//! What the watchdog knows about one transaction. Times are on the watchdog's [`Clock`].
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::sync::Notify;
 
-/// What a borrowed connection and its heartbeats tell each other.
-pub(super) struct Watch {
-    /// Each transaction takes an advisory lock with this number, by which its session can be found.
-    pub(super) loan: i32,
-    progress: Mutex<Progress>,
+use super::judge::{Phase, Seen, Waiting};
+
+/// The sum of the watchdog's ticks, which does not advance while the process itself is stalled.
+#[derive(Debug, Default)]
+pub(super) struct Clock {
+    pub(super) now: Duration,
+    /// How often the database has answered the loop.
+    pub(super) answers: u64,
+    pub(super) answered_at: Duration,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
-    /// The server's process, once the current transaction has made its claim.
-    pub(super) backend: Option<i32>,
-    /// Whether the driver pings the server while the handler runs.
-    pub(super) pings: bool,
-    /// When a heartbeat last saw the server work on a statement.
-    pub(super) active_at: Option<Instant>,
+/// A period without a sign of life. Each sign starts a new one, which makes the observations on their way void.
+#[derive(Debug, Default)]
+pub(super) struct Wait {
+    pub(super) ordinal: u64,
+    pub(super) since: Duration,
+    /// The last two observations.
+    pub(super) seen: Vec<Seen>,
 }
 
-/// What a heartbeat has seen of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
-    Active,
-    /// The session has waited this long for the client's next request.
-    Idle(Duration),
-    Gone,
+pub(super) enum Purpose {
+    Work,
+    Heartbeat,
+}
+
+#[derive(Debug)]
+pub(super) struct Watch {
+    pub(super) purpose: Purpose,
+    pub(super) phase: Phase,
+    pub(super) waiting: Waiting,
+    pub(super) wait: Wait,
+    pub(super) started: Duration,
+    /// The clock's number of answers at the start.
+    pub(super) earlier_answers: u64,
+    pub(super) is_connected: bool,
+    /// The server's process, once the transaction has made its claim.
+    pub(super) backend: Option<i32>,
+    /// The status has a problem because of this transaction.
+    pub(super) in_trouble: bool,
+    pub(super) is_aborted: bool,
+    /// Wakes the task whose wait is aborted.
+    pub(super) alarm: Arc<Notify>,
 }
 
 impl Watch {
-    pub(super) fn new(loan: i32) -> Self {
-        Self { loan, progress: Mutex::default() }
+    pub(super) fn new(purpose: Purpose, clock: &Clock) -> Self {
+        Self {
+            purpose,
+            phase: Phase::Starting,
+            waiting: Waiting::Yes,
+            wait: Wait { since: clock.now, ..Wait::default() },
+            started: clock.now,
+            earlier_answers: clock.answers,
+            is_connected: false,
+            backend: None,
+            in_trouble: false,
+            is_aborted: false,
+            alarm: Arc::default(),
+        }
     }
 
-    pub(super) fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Whether the process still stands behind this transaction.
+    pub(super) fn is_live(&self) -> bool {
+        self.purpose == Purpose::Work && !self.is_aborted
     }
-}
 
-impl Progress {
-    /// Without pings, an idle session can belong to a handler that is busy elsewhere. It then counts as dead only if
-    /// other connections have died during the attempt. Until the claim is answered, its own deadline applies.
-    pub(super) fn seems_dead(self, activity: Activity, timeout: Duration, others_died: bool) -> bool {
-        self.backend.is_some()
-            && match activity {
-                Activity::Active => false,
-                Activity::Idle(time) => time > timeout && (self.pings || others_died),
-                Activity::Gone => true,
-            }
+    /// The phase by which the wait is judged.
+    pub(super) fn judged_phase(&self) -> Phase {
+        match self.purpose {
+            Purpose::Heartbeat => Phase::Heartbeat,
+            Purpose::Work if self.is_aborted && self.phase != Phase::Starting => Phase::Aborted,
+            Purpose::Work => self.phase,
+        }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    pub(super) fn restart_wait(&mut self, clock: &Clock) {
+        self.wait = Wait { ordinal: self.wait.ordinal + 1, since: clock.now, seen: Vec::new() };
+    }
 
-    #[test]
-    fn a_slow_handler_is_not_taken_for_a_dead_connection() {
-        let idle = |seconds| Activity::Idle(Duration::from_secs(seconds));
-        for (backend, pings, activity, others_died, expected) in [
-            (None, true, Activity::Gone, true, false),
-            (Some(7), false, Activity::Gone, false, true),
-            (Some(7), true, Activity::Active, true, false),
-            (Some(7), true, idle(29), true, false),
-            (Some(7), true, idle(31), false, true),
-            (Some(7), false, idle(31), false, false),
-            (Some(7), false, idle(31), true, true),
-        ] {
-            let progress = Progress { backend, pings, active_at: None };
-            let actual = progress.seems_dead(activity, Duration::from_secs(30), others_died);
-            assert_eq!(actual, expected, "{progress:?} {activity:?} {others_died}");
+    pub(super) fn note_answer(&mut self, clock: &mut Clock) {
+        self.restart_wait(clock);
+        if self.purpose == Purpose::Work {
+            clock.answers += 1;
+            clock.answered_at = clock.now;
+        }
+    }
+
+    pub(super) fn note_observation(&mut self, seen: Seen, clock: &mut Clock) {
+        if seen == Seen::Working {
+            self.note_answer(clock);
+        } else {
+            self.wait.seen = self.wait.seen.last().copied().into_iter().chain([seen]).collect();
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 use super::retry::read_job;
 use crate::consumer::Shared;
 use crate::consumer::driver::Row;
-use crate::consumer::errors::BoxError;
+use crate::consumer::errors::{BoxError, Crowded};
 use crate::consumer::liveness::CANCEL_LIMIT;
 use crate::consumer::retry::Retry;
 use crate::consumer::status::Problem;
@@ -80,6 +80,10 @@ impl Dispatcher {
                     other => return Err(Error::Unknown(other.to_owned()).into()),
                 })
             });
+            // The loop's other transactions are using the connections, so it is working.
+            let started = started.or_else(|error| {
+                if error.is::<Crowded>() { Ok(NextTake::After(POLL_INTERVAL)) } else { Err(error) }
+            });
             let problem = started.as_ref().err().map(|error| Problem::database(&**error));
             if shared.health.set_retries(problem.as_ref())
                 && let Some(new) = problem
@@ -130,7 +134,7 @@ impl Dispatcher {
         let row = loan.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters).await?;
         self.bookmark = row.try_get("bookmark")?;
         if row.try_get::<&str>("verdict")? == "slow" {
-            shared.heartbeat(&mut loan).await?;
+            shared.look_for_frozen(&mut loan).await;
         }
         Ok(row)
     }

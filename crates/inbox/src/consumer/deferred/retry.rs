@@ -84,7 +84,7 @@ impl Shared {
         }
     }
 
-    async fn attempt_unless_stopped(self: &Arc<Self>, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
+    async fn attempt_unless_stopped(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
         if self.is_stopping() {
             return StepResult::Interrupted;
         }

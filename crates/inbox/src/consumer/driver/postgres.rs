@@ -1,20 +1,23 @@
 //! The driver for tokio-postgres, whose connections belong to the consumer.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, OptionFuture, join};
-use tokio::time::timeout;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture as _, OptionFuture, join};
+use tokio::select;
+use tokio::time::sleep;
 use tokio_postgres::{IsolationLevel, SimpleQueryMessage};
 use tracing::Span;
 
 use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::connect::{Connect, Database};
-use crate::consumer::errors::{Panic, Summary, Unanswered};
+use crate::consumer::errors::{Panic, Summary};
 use crate::consumer::event::Event;
 use crate::consumer::handle::{Gap, GapAnswer, Handle};
 use crate::consumer::handle_error::HandleError;
+use crate::consumer::judge::Waiting;
 use crate::error::known_error;
 use crate::inbox::Parameters;
 
@@ -30,9 +33,9 @@ impl<C: Connect, H: Handle> Driver for PostgresDriver<C, H> {
         Box::pin(async { Panic::catch("Connect::broker", async { self.connect.broker().await }).await? })
     }
 
-    fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>> {
+    fn database(&self) -> Answer<'_, Box<dyn RawConnection>> {
         Box::pin(async move {
-            let database = timeout(limit, self.connect.database()).await.map_err(|_| Unanswered(limit))??;
+            let database = self.connect.database().await?;
             Ok(Box::new(Connection { database, handler: Arc::clone(&self.handler) })
                 as Box<dyn RawConnection>)
         })
@@ -122,20 +125,35 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
         std::mem::forget(self.inner);
     }
 
-    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>> {
+    fn handle<'a>(
+        &'a mut self,
+        event: &'a Event,
+        on_answer: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<(), HandleError>> {
         Box::pin(async move {
             let mut handling = self.handler.handle(event, &self.inner).boxed();
+            let mut oldest_ping = pin!(Fuse::terminated());
             loop {
-                match timeout(PING_INTERVAL, &mut handling).await {
-                    Ok(result) => return result,
-                    // The first poll sends the request. Its answer can be behind rows that the handler has not read.
-                    Err(_) => drop(self.inner.batch_execute("").now_or_never()),
+                select! {
+                    biased;
+                    result = &mut handling => return result,
+                    answer = &mut oldest_ping => if Result::is_ok(&answer) {
+                        on_answer();
+                    },
+                    () = sleep(PING_INTERVAL) => if oldest_ping.is_terminated() {
+                        oldest_ping.set(self.inner.batch_execute("").fuse());
+                    } else {
+                        // The answer can be behind rows that the handler has not read, so the session must not become
+                        // idle meanwhile. The first poll sends the request.
+                        drop(self.inner.batch_execute("").now_or_never());
+                    },
                 }
             }
         })
     }
 
-    fn pings(&self) -> bool {
-        true
+    /// A ping is outstanding, even if the handler is busy elsewhere.
+    fn waiting(&self) -> Waiting {
+        Waiting::Yes
     }
 }

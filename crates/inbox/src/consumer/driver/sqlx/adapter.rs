@@ -1,10 +1,8 @@
 //! Borrows connections from the application's pool. This file is compiled once for each version of sqlx.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::time::timeout;
 use tokio_postgres::types::{FromSql, Type};
 use tracing::Span;
 
@@ -22,6 +20,7 @@ use crate::consumer::errors::{BoxError, Summary, Unanswered};
 use crate::consumer::event::Event;
 use crate::consumer::handle::{Gap, GapAnswer};
 use crate::consumer::handle_error::HandleError;
+use crate::consumer::judge::Waiting;
 use crate::inbox::Parameters;
 
 pub(in crate::consumer) struct SqlxDriver<H> {
@@ -35,20 +34,14 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
         Box::pin(connect_any(&self.broker))
     }
 
-    fn database(&self, limit: Duration) -> Answer<'_, Box<dyn RawConnection>> {
+    fn database(&self) -> Answer<'_, Box<dyn RawConnection>> {
         Box::pin(async move {
             // The pool pings an idle connection before it lends it, and closes it if that wait is cancelled.
-            let acquired = timeout(limit, self.pool.acquire()).await;
-            let pooled = match acquired {
-                Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) if self.pool.is_exhausted() => {
-                    return Err(
-                        "the pool has no free connection: raise its max_connections, or lower workers".into(),
-                    );
+            let pooled = match self.pool.acquire().await {
+                Err(sqlx::Error::PoolTimedOut) => {
+                    return Err(Unanswered(self.pool.options().get_acquire_timeout()).into());
                 }
-                Ok(Err(sqlx::Error::PoolTimedOut)) => {
-                    Err(Unanswered(self.pool.options().get_acquire_timeout()))?
-                }
-                acquired => acquired.map_err(|_| Unanswered(limit))??,
+                acquired => acquired?,
             };
             let connection =
                 Connection { pooled: Some(pooled), detached: None, handler: Arc::clone(&self.handler) };
@@ -70,10 +63,6 @@ impl<H: HandleSqlx> Driver for SqlxDriver<H> {
 }
 
 impl Pool for PgPool {
-    fn is_exhausted(&self) -> bool {
-        self.size() >= self.options().get_max_connections() && self.num_idle() == 0
-    }
-
     fn discard_idle(&self) {
         for connection in (0..self.num_idle()).map_while(|_| self.try_acquire()) {
             drop(connection.detach());
@@ -189,13 +178,17 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
 
     fn dismiss(self: Box<Self>) {}
 
-    fn handle<'a>(&'a mut self, event: &'a Event) -> BoxFuture<'a, Result<(), HandleError>> {
+    fn handle<'a>(
+        &'a mut self,
+        event: &'a Event,
+        _: &'a (dyn Fn() + Sync),
+    ) -> BoxFuture<'a, Result<(), HandleError>> {
         Box::pin(self.handler.handle(event, &mut self.inner))
     }
 
-    /// The handler has exclusive use of the connection.
-    fn pings(&self) -> bool {
-        false
+    /// The handler has exclusive use of the connection, and sqlx does not show what it does with it.
+    fn waiting(&self) -> Waiting {
+        Waiting::Unknown
     }
 }
 
