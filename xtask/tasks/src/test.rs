@@ -2,6 +2,7 @@
 
 mod binaries;
 mod checks;
+mod features;
 mod libtest;
 mod plan;
 mod polling;

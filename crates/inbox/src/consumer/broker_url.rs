@@ -93,11 +93,6 @@ pub(super) fn normalize(url: &str) -> Result<Url, String> {
             "auth_mechanism" => {}
             "verify" if value == "verify_peer" => {}
             "server_name_indication" if url.host_str() == Some(&value) => {}
-            "server_name_indication" => {
-                return Err(format!(
-                    "{name} in the broker's URL is not supported: use that name as the host"
-                ));
-            }
             _ => tracing::warn!(
                 "the parameter {name:?} in the broker's URL is not supported, and has no effect"
             ),

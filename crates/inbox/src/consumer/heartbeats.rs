@@ -101,7 +101,7 @@ impl Shared {
         match terminate.await {
             Ok(sessions) if sessions == "0" => {}
             Ok(sessions) => {
-                tracing::warn!(%sessions, "terminated the database sessions of a frozen consumer")
+                tracing::warn!(%sessions, "terminated the database sessions of a frozen consumer");
             }
             Err(error) => tracing::warn!("cannot check for frozen consumers: {}", describe(&*error)),
         }

@@ -95,7 +95,7 @@ impl Reporter {
             StepResult::Locked(error) => warn!(message_id, aggregate, "waiting for a lock: {error}"),
             StepResult::Contended => warn!(message_id, aggregate, "waiting for a lock: {CONTENDED}"),
             StepResult::Crowded(error) => {
-                warn!(message_id, aggregate, "waiting for a database connection: {error}")
+                warn!(message_id, aggregate, "waiting for a database connection: {error}");
             }
             StepResult::Counted(failed) => warn!(message_id, aggregate, error, "failure {}", failed.attempts),
             StepResult::Retrying | StepResult::Blocked if error.is_some() => {

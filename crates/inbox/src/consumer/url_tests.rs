@@ -1,5 +1,7 @@
 //! Checks the URLs of `tests/urls.json`, without connecting.
 
+use std::sync::Mutex;
+
 use lapin::uri::{AMQPScheme, AMQPUri};
 use postrider_credentials::libpq::Settings;
 use serde_json::{Value, json};
@@ -8,12 +10,29 @@ use tokio_postgres::config::Host;
 use super::broker_url::{normalize, split};
 use super::connect::client_config;
 
+/// Returns the result of `action` and what it has logged.
+fn with_log<T>(action: impl FnOnce() -> T) -> (T, String) {
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    // With only one subscriber, tracing would let another test's thread disable the call sites that it reaches first.
+    let _other = tracing::Dispatch::new(tracing_subscriber::registry());
+    let subscriber = tracing_subscriber::fmt().with_writer(Mutex::new(writer)).finish();
+    let result = tracing::subscriber::with_default(subscriber, action);
+    (result, std::io::read_to_string(&mut reader).unwrap())
+}
+
 /// Parses each URL of a kind, checks the refusals, and returns the other cases with their results.
 fn accepted<T>(kind: &str, parse: impl Fn(&str) -> Result<T, String>) -> Vec<(Value, T)> {
     let table: Value = serde_json::from_str(include_str!("../../tests/urls.json")).unwrap();
+    let is_ours = |case: &&Value| case["libraries"].as_array().unwrap().contains(&json!("rust"));
+    let tolerated = table["tolerated"][kind].as_array().unwrap().iter().filter(is_ours);
     let mut accepted = Vec::new();
-    for case in table[kind].as_array().unwrap() {
-        match parse(case["url"].as_str().unwrap()) {
+    for case in table[kind].as_array().unwrap().iter().chain(tolerated) {
+        let (parsed, log) = with_log(|| parse(case["url"].as_str().unwrap()));
+        assert!(
+            log.contains(case["warns"].as_str().unwrap_or_default()) && !log.contains("s3cret"),
+            "{case}: {log}"
+        );
+        match parsed {
             Ok(parsed) => {
                 assert!(case["refused"].is_null(), "{case}");
                 accepted.push((case.clone(), parsed));

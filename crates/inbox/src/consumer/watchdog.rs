@@ -130,7 +130,7 @@ impl Watchdog {
                     watch.note_observation(seen, &mut state.clock);
                 }
                 (None, _) if seen == Seen::Gone => {
-                    state.abandoned.retain(|number| *number != question.number)
+                    state.abandoned.retain(|number| *number != question.number);
                 }
                 _ => {}
             }

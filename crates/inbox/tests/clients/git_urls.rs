@@ -1,9 +1,13 @@
 //! The manual's commands install the committed libraries from a Git URL.
 
 use anyhow::{Context as _, Result};
+use testenv::process::Port;
+use testenv::{LIMIT, eventually};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::conformance::orms::check_example;
-use crate::env::TestEnv;
+use crate::env::{TestEnv, message};
 use crate::project::{Example, Language, Project, run};
 
 const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -43,11 +47,11 @@ async fn go() -> Result<()> {
     install(Language::Go, "go", before, "go build").await
 }
 
-/// Runs the producer, the consumer and the test of the Rust page. The consumer must pass the scenario of the ORMs.
+/// Runs the service and the test of the Rust page. The service must also pass the scenario of the ORMs.
 #[tokio::test]
 async fn cargo() -> Result<()> {
     let mut project = Project::empty(None, "git-cargo").await?;
-    project.example = Example::read("../../docs/inbox-rust.md", "A producer and a consumer")?;
+    project.example = Example::read("../../docs/inbox-rust.md", "A service")?;
     project.add_files(&project.example)?;
     let env = TestEnv::new().await?;
     env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
@@ -60,11 +64,39 @@ async fn cargo() -> Result<()> {
     script.env("CHECKOUT", std::fs::canonicalize(CHECKOUT)?).env("DATABASE_URL", env.scope.admin_url());
     script.env("BUILD", concat!(env!("CARGO_TARGET_TMPDIR"), "/manual"));
     run(script).await?;
-    assert_eq!(
-        env.text("select string_agg(routing_key, ' ') from postrider.emitted()").await?,
-        "order.placed"
-    );
+    check_endpoints(&project).await?;
 
-    // The handler has two statements. The others are BEGIN, the claim, COMMIT, sqlx's ROLLBACK and the pool's two pings.
+    project.example.run = format!("env LISTEN=127.0.0.1:0 {}", project.example.run);
+    // The handler has two statements. The others are BEGIN, the claim, the guard's check, COMMIT and the pool's two pings.
     check_example(&project, 8).await
+}
+
+async fn check_endpoints(project: &Project) -> Result<()> {
+    let (env, port) = (TestEnv::for_examples(&[]).await?, Port::free()?);
+    env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
+    env.execute("grant postrider_writer to ROLE").await?;
+    let address = format!("127.0.0.1:{}", port.number());
+    let mut command = project.program(&project.example.run);
+    command.env("LISTEN", &address);
+    let mut service = env.start_example(command, &env.database_url())?;
+    env.send([message("E-1")]).await?;
+    for (request, body, expected) in [
+        ("GET /ready", "", "200 OK"),
+        ("GET /metrics", "", r#"postrider_inbox_handled_total{consumer="report-worker",queue="reports"} 1"#),
+        ("POST /orders/42", r#"{"total": 1250}"#, "200 OK"),
+    ] {
+        let head =
+            format!("{request} HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        eventually(format!("{expected} from {request}"), LIMIT, async || {
+            let Ok(mut stream) = TcpStream::connect(&address).await else { return Ok(None) };
+            stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await?;
+            Ok(response.contains(expected).then_some(()))
+        })
+        .await?;
+    }
+    let emitted = "select string_agg(routing_key, ' ' order by routing_key) from postrider.emitted()";
+    assert_eq!(env.text(emitted).await?, "order.placed report.updated");
+    service.stop().await
 }

@@ -8,6 +8,7 @@ use lapin::BasicProperties;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use postrider_inbox::Inbox;
 use postrider_inbox::consumer::{Consumer, Event, Handle, HandleError, HandleSqlx, Health, Settings, Urls};
+use sqlx::postgres::PgPoolOptions;
 use testenv::LIMIT;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -72,11 +73,19 @@ impl RustDriver {
         Self::run(driver, |settings, inbox, handler| Consumer::new(settings, inbox, urls, handler))
     }
 
-    /// Starts a driver that uses an sqlx pool with the default settings. Its handler does not misbehave.
+    /// Starts a driver that uses an sqlx pool of the size that the manual advises. Its handler does not misbehave.
     pub(crate) fn start_sqlx(driver: DriverSettings) -> Self {
-        let pool = sqlx::PgPool::connect_lazy(&driver.database_url).expect("the URL is valid");
-        let broker = driver.amqp_url.clone();
-        Self::run(driver, |settings, inbox, handler| {
+        let size = u32::try_from(2 * driver.workers + 1).expect("there are few workers");
+        let pool = PgPoolOptions::new()
+            .max_connections(size)
+            .connect_lazy(&driver.database_url)
+            .expect("the URL is valid");
+        let (broker, timeout) = (driver.amqp_url.clone(), driver.statement_timeout);
+        Self::run(driver, |mut settings, inbox, handler| {
+            // With sqlx, only this limit ends a handler whose connection is silent while its session lives on. As in the
+            // defaults, it is twice the deadline.
+            settings.handle_limit =
+                timeout.map_or(settings.handle_limit, |limit| 2 * (limit + Duration::from_secs(5)));
             Consumer::with_pool(settings, inbox, broker, pool, handler)
         })
     }

@@ -53,6 +53,8 @@ const WEEKLY: &[&str] = &[
     // examples, and applies the SQL files with Alembic.
     "inbox/clients testing::helpers_work_inside",
     "inbox/clients testing::sql_files_run_inside_the_transactions_of_more",
+    // These tests run the Rust loop beside a neighbour with sqlx 0.9. CI does so with 0.8, and runs the manual's service with 0.9.
+    "inbox/real consumer::neighbour::extended::",
     // These tests use many events. CI lists a small quarantine, measures the relay's memory with a few large rows, and stops a
     // relay under a steady load.
     "postrider/real quarantine::list_and_show::extended::large_list",

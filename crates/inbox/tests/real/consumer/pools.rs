@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use postrider_inbox::Inbox;
-use postrider_inbox::consumer::{Consumer, Event, HandleError, HandleSqlx, NotReady};
+use postrider_inbox::consumer::{Consumer, Event, HandleError, HandleSqlx};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Acquire as _, Executor as _, PgPool, Postgres, Transaction};
 use testenv::{Link, Protocol, Sql};
@@ -79,13 +79,19 @@ async fn one_connection_serves_a_slow_handler_and_keeps_its_settings() -> Result
 #[tokio::test]
 async fn a_pool_of_silent_connections_is_replaced() -> Result<()> {
     let check = async |lingers| {
-        let env = TestEnv::new("pool silence").await?;
+        let mut env = TestEnv::new("pool silence").await?;
+        if lingers {
+            // An idle session is no evidence, because sqlx does not show whether the handler is waiting for it.
+            env.settings.handle_limit = 3 * TIMEOUT;
+        }
         let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
         let pool = PgPoolOptions::new().min_connections(4).connect(&link.through(&env.urls.database)).await?;
         let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
         recovers_from_silence(&env, &link, running, lingers).await
     };
-    tokio::try_join!(check(false), check(true)).map(drop)
+    let (after_end, after_lingering) = tokio::try_join!(check(false), check(true))?;
+    assert!(after_end == 0 && after_lingering <= 1, "{after_end} and {after_lingering} failures");
+    Ok(())
 }
 
 #[tokio::test]
@@ -133,11 +139,14 @@ async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<
 }
 
 #[tokio::test]
-async fn an_idle_consumer_becomes_ready_after_its_last_heartbeat_has_failed() -> Result<()> {
+async fn a_failed_heartbeat_does_not_change_the_status() -> Result<()> {
     let env = TestEnv::new("pool failed heartbeat").await?;
     let pool = PgPool::connect(&env.urls.database).await?;
     let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
     let _blocker = leave_a_heartbeat_waiting(&env, &running).await?;
-    running.wait_status(Some(NotReady::Database)).await?;
-    running.wait_status(None).await.map(drop)
+    for _ in 0..60 {
+        tokio::time::sleep(TIMEOUT / 50).await;
+        assert_eq!(running.health.status().reason(), None);
+    }
+    Ok(())
 }

@@ -11,13 +11,13 @@ use super::fixture::{Running, TestEnv, TestHandler, message};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The message must be handled once, and not by way of `handle_limit`, which would count as a failure.
+/// The message must be handled once. Returns the number of its failures, which `handle_limit` would cause.
 pub(super) async fn recovers_from_silence(
     env: &TestEnv,
     link: &Link,
     running: Running,
     lingers: bool,
-) -> Result<()> {
+) -> Result<u64> {
     let blocker = env.scope.connect().await?;
     blocker.batch_execute("begin; lock handled").await?;
     env.publish(vec![message("E-1", "good")]).await?;
@@ -27,8 +27,7 @@ pub(super) async fn recovers_from_silence(
     blocker.batch_execute("commit").await?;
     env.wait_number("select count(*) from handled", 1).await?;
     running.wait_status(None).await?;
-    assert_eq!(running.stop().await?.retries, 0);
-    Ok(())
+    Ok(running.stop().await?.retries)
 }
 
 #[tokio::test]
@@ -56,7 +55,8 @@ async fn a_silent_connection_is_told_from_a_slow_handler() -> Result<()> {
         let _running = start(&env, env.urls.clone(), TestHandler { delay, ..TestHandler::default() });
         env.wait_number("select coalesce(max(ordinal), 0) from handled", 1).await
     };
-    tokio::try_join!(silent(false), silent(true), slow).map(drop)
+    assert_eq!(tokio::try_join!(silent(false), silent(true), slow)?, (0, 0, ()));
+    Ok(())
 }
 
 /// A busy pooler can queue any request, including BEGIN.

@@ -165,7 +165,7 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
                 (1, Ending::Commit) => PgTransactionManager::commit(&mut self.inner).await?,
                 (1, Ending::Rollback) => PgTransactionManager::rollback(&mut self.inner).await?,
                 // sqlx would end only the nested transaction that the handler has leaked.
-                _ => drop(self.inner.execute(ending.statement()).await?),
+                _ => self.inner.execute(ending.statement()).await.map(drop)?,
             }
             Ok(())
         })

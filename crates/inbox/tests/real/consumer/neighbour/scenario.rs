@@ -103,7 +103,8 @@ async fn with_neighbour(env: &TestEnv, pool: &PgPool, test: impl Future<Output =
             // The two times are equal only in the first statement of a transaction.
             let row =
                 pool.fetch_one("insert into requests default values returning now() = statement_timestamp()");
-            ensure!(row.await?.try_get(0)?, "the pool has lent a connection inside a transaction");
+            let is_clean: bool = row.await?.try_get(0)?;
+            ensure!(is_clean, "the pool has lent a connection inside a transaction");
             acknowledged += 1;
             sleep(Duration::from_millis(2)).await;
         }
