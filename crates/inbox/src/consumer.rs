@@ -60,7 +60,7 @@ mod watchdog;
 
 use std::marker::PhantomData;
 use std::pin::pin;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -191,6 +191,8 @@ struct Shared {
     batches: Batches,
     partitions: Option<Partitions>,
     policy: Policy,
+    /// How often an attempt, a batch or a store could not use the database.
+    outages: AtomicU64,
     reporter: Reporter,
     fallbacks: Fallbacks,
     /// Whether the database has been asked for deferred messages that this loop will not retry.
@@ -350,6 +352,7 @@ impl<C, H> Consumer<C, H> {
             batches: Batches { size: 1, wait: Duration::ZERO },
             partitions: None,
             policy: Policy::Parking,
+            outages: AtomicU64::new(0),
             reporter: Reporter::new(Arc::clone(&metrics)),
             fallbacks: Fallbacks::default(),
             checked_stranded: AtomicBool::new(false),

@@ -49,6 +49,7 @@ impl Runner {
         if is_conflict(&*error) {
             self.take_turns();
         } else if outcomes.is_empty() && !is_invalid(&*error) {
+            self.shared.outages.fetch_add(1, Ordering::Relaxed);
             return BatchEnd::Outage;
         }
         BatchEnd::Committed(0)

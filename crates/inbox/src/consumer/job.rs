@@ -54,7 +54,8 @@ impl Job {
 
     /// Whether only the next attempt can tell if a lost connection was an outage.
     pub(super) fn suspects_outage(&self) -> bool {
-        self.history.lost && matches!(self.step, Step { action: Action::Wait, outcome: None, .. })
+        self.history.lost_at.is_some()
+            && matches!(self.step, Step { action: Action::Wait, outcome: None, .. })
     }
 
     pub(super) fn needs_attempt(&self) -> bool {

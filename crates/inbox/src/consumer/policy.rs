@@ -47,8 +47,8 @@ pub(super) struct History {
     pub(super) is_retry: bool,
     /// No other handler may run beside it.
     pub(super) alone: bool,
-    /// An attempt has lost its connection, and no outage has explained that.
-    pub(super) lost: bool,
+    /// The number of the loop's outages when an attempt lost its connection. A further one would explain the loss.
+    pub(super) lost_at: Option<u64>,
     pub(super) conflicts: u32,
     pub(super) holds: u32,
     pub(super) outages: u32,
@@ -63,13 +63,15 @@ pub(super) enum Policy {
 }
 
 impl Policy {
-    /// Returns the step that follows the result of the last one, and updates the history.
+    /// Returns the step that follows the result of the last one, and updates the history. `outages` counts those of
+    /// all messages.
     pub(super) fn next(
         self,
         settings: &Settings,
         last_step: &Step,
         history: &mut History,
         result: &StepResult,
+        outages: u64,
     ) -> Step {
         if matches!(
             result,
@@ -100,8 +102,8 @@ impl Policy {
                 Action::Wait.after(AFTER_CONFLICT.pause(history.conflicts))
             }
             // This is probably an outage. The handler is blamed if it recurs while the database works.
-            StepResult::Lost(_) if !history.lost => {
-                history.lost = true;
+            StepResult::Lost(_) if history.lost_at != Some(outages) => {
+                history.lost_at = Some(outages);
                 Action::Wait.after(backoff.pause(1))
             }
             StepResult::Lost(error) | StepResult::TimedOut(error) => Step::store(Cause::Lost, error),
@@ -113,7 +115,7 @@ impl Policy {
                 Step { problem: last_step.problem.clone().filter(Problem::is_full), ..last.after(ONE_SECOND) }
             }
             StepResult::Outage(error) => {
-                history.lost = false;
+                history.lost_at = None;
                 history.outages = history.outages.saturating_add(1);
                 let is_excused = last.failure().is_some_and(|failure| self.outage_excuses(failure.cause));
                 let action = if is_excused { &Action::Wait } else { last };

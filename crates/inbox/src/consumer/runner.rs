@@ -1,7 +1,7 @@
 //! Performs the steps that the policy chooses for a delivery.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lapin::Connection;
 use tokio::time::Instant;
@@ -58,7 +58,11 @@ impl Runner {
 impl Shared {
     /// Asks the policy for the job's next step, and reports the result.
     pub(super) fn decide(&self, job: &mut Job, result: &StepResult) {
-        let step = self.policy.next(&self.settings, &job.step, &mut job.history, result);
+        if let StepResult::Outage(_) = result {
+            self.outages.fetch_add(1, Ordering::Relaxed);
+        }
+        let outages = self.outages.load(Ordering::Relaxed);
+        let step = self.policy.next(&self.settings, &job.step, &mut job.history, result, outages);
         job.due = Instant::now() + step.pause.jittered();
         let last = std::mem::replace(&mut job.step, step);
         self.reporter.report(job, &last.action, result);

@@ -170,13 +170,6 @@ impl Scheduler {
         }
     }
 
-    /// Forgets which waiting messages have lost a connection, because an outage explains that.
-    pub(super) fn forget_lost_connections(&mut self) {
-        for delivery in self.aggregates.values_mut().flat_map(|aggregate| &mut aggregate.queue) {
-            delivery.job.history.lost = false;
-        }
-    }
-
     /// Takes the messages of an aggregate whose gap has lasted for `wait`. The aggregate stays busy until
     /// they are rescheduled.
     pub(super) fn next_gap(&mut self, now: Instant, wait: Duration) -> Option<(Key, Vec<Delivery>)> {

@@ -444,7 +444,6 @@ impl Session {
             self.outage = Outage::default();
         } else {
             self.outage.on_failure(&self.shared.settings.retry, now);
-            self.scheduler.forget_lost_connections();
         }
     }
 }
