@@ -41,6 +41,7 @@ mod outcome;
 mod parking;
 mod partitions;
 mod policy;
+mod rejection;
 mod reporter;
 mod result;
 mod retry;
@@ -55,6 +56,7 @@ mod subscription;
 mod transaction;
 #[cfg(test)]
 mod url_tests;
+mod urls;
 mod watch;
 mod watchdog;
 
@@ -64,6 +66,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::select;
 use tokio::sync::RwLock;
 use tokio::sync::watch::Sender;
@@ -72,7 +75,7 @@ use tokio::time::{Instant, sleep};
 
 pub use broker_url::connect_broker;
 pub use compat::*;
-pub use connect::{Connect, Database, Urls};
+pub use connect::{Connect, Database};
 pub use counters::{ConsumerMetrics, Counts};
 #[cfg(feature = "sqlx")]
 pub use driver::sqlx::HandleSqlx;
@@ -83,12 +86,14 @@ pub use handle_error::HandleError;
 pub use outcome::Outcome;
 pub use retry::Retry;
 pub use status::{Health, NotReady, Status};
+pub use urls::Urls;
 
 use crate::inbox::Inbox;
 use connections::Connections;
 use deferred::Dispatcher;
 use driver::Driver;
 use driver::postgres::PostgresDriver;
+use errors::Panic;
 use fallbacks::Fallbacks;
 use liveness::Liveness;
 use partitions::Partitions;
@@ -185,6 +190,8 @@ impl Settings {
     }
 }
 
+type ConnectBroker = Box<dyn Fn() -> BoxFuture<'static, Result<lapin::Connection, BoxError>> + Send + Sync>;
+
 /// State shared by all sessions and workers.
 struct Shared {
     settings: Settings,
@@ -198,6 +205,7 @@ struct Shared {
     /// Whether the database has been asked for deferred messages that this loop will not retry.
     checked_stranded: AtomicBool,
     inbox: Inbox,
+    connect_broker: ConnectBroker,
     connections: Connections,
     metrics: Arc<ConsumerMetrics>,
     health: Health,
@@ -292,7 +300,13 @@ impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
     /// recorder that is installed at this point. A recorder for `metrics` 0.25 needs the feature `metrics-0_25`.
     pub fn new(settings: Settings, inbox: Inbox, connect: C, handler: H) -> Self {
-        Self::with_driver(settings, inbox, Box::new(PostgresDriver { connect, handler: Arc::new(handler) }))
+        let connect = Arc::new(connect);
+        let driver = PostgresDriver { connect: Arc::clone(&connect), handler: Arc::new(handler) };
+        let connect_broker: ConnectBroker = Box::new(move || {
+            let connect = Arc::clone(&connect);
+            Box::pin(async move { Panic::catch("Connect::broker", async { connect.broker().await }).await? })
+        });
+        Self::with_driver(settings, inbox, connect_broker, Box::new(driver))
     }
 }
 
@@ -311,9 +325,8 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
         pool: sqlx::PgPool,
         handler: H,
     ) -> Self {
-        let driver =
-            driver::sqlx::adapter::SqlxDriver { broker: broker.into(), pool, handler: Arc::new(handler) };
-        Self::with_driver(settings, inbox, Box::new(driver))
+        let driver = driver::sqlx::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
+        Self::with_driver(settings, inbox, connect_by_url(broker.into()), Box::new(driver))
     }
 }
 
@@ -332,22 +345,32 @@ impl<H: driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
         pool: sqlx_0_9::PgPool,
         handler: H,
     ) -> Self {
-        let (broker, handler) = (broker.into(), Arc::new(handler));
-        Self::with_driver(
-            settings,
-            inbox,
-            Box::new(driver::sqlx_0_9::adapter::SqlxDriver { broker, pool, handler }),
-        )
+        let driver = driver::sqlx_0_9::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
+        Self::with_driver(settings, inbox, connect_by_url(broker.into()), Box::new(driver))
     }
 }
 
+#[cfg(any(feature = "sqlx", feature = "sqlx-0_9"))]
+fn connect_by_url(urls: String) -> ConnectBroker {
+    Box::new(move || {
+        let urls = urls.clone();
+        Box::pin(async move { broker_url::connect_any(&urls).await })
+    })
+}
+
 impl<C, H> Consumer<C, H> {
-    fn with_driver(settings: Settings, inbox: Inbox, driver: Box<dyn Driver>) -> Self {
+    fn with_driver(
+        settings: Settings,
+        inbox: Inbox,
+        connect_broker: ConnectBroker,
+        driver: Box<dyn Driver>,
+    ) -> Self {
         let settings = settings.clamped();
         let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
         let health = Health::new(Arc::clone(&metrics));
         let shared = Shared {
             connections: Connections::new(driver, settings.workers, health.clone()),
+            connect_broker,
             settings,
             batches: Batches { size: 1, wait: Duration::ZERO },
             partitions: None,

@@ -1,6 +1,5 @@
-//! Opens the consumer's connections to RabbitMQ and PostgreSQL.
+//! Opens the consumer's own connections to PostgreSQL.
 
-use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSess
 use tokio_postgres::{Client, Config, NoTls};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::broker_url::connect_any;
 use super::errors::{BoxError, describe};
 
 /// A connection factory, called at startup and for every reconnect.
@@ -47,49 +45,25 @@ impl Database {
     }
 }
 
-/// Connects using two URLs. `Debug` hides them because they contain passwords.
-///
-/// Implement [`Connect`] for other needs.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Urls {
-    /// `amqp://user:password@host:port/vhost`, or `amqps`. Several URLs, separated by commas, are tried in turn.
-    pub broker: String,
-    /// A connection string, which is read as libpq reads it, including `PG*` variables and `~/.pgpass`.
-    /// Unlike in libpq, `sslmode=require` also verifies the certificate and host name, against `sslrootcert`
-    /// or else the system's authorities (`SSL_CERT_FILE`).
-    pub database: String,
-}
-
-impl fmt::Debug for Urls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Urls(***)")
+/// Connects to the first host of a connection string that accepts.
+pub(super) async fn connect_database(url: &str) -> Result<Database, BoxError> {
+    // Parse each time, because passwords and certificates may be renewed while the consumer runs.
+    let mut settings = Settings::parse(url)?;
+    settings.tls.verify_if_required()?;
+    if settings.get("load_balance_hosts") == Some("random") {
+        fastrand::Rng::with_seed(RandomState::new().hash_one(0)).shuffle(&mut settings.hosts);
     }
-}
-
-impl Connect for Urls {
-    async fn broker(&self) -> Result<lapin::Connection, BoxError> {
-        connect_any(&self.broker).await
-    }
-
-    async fn database(&self) -> Result<Database, BoxError> {
-        // Parse each time, because passwords and certificates may be renewed while the consumer runs.
-        let mut settings = Settings::parse(&self.database)?;
-        settings.tls.verify_if_required()?;
-        if settings.get("load_balance_hosts") == Some("random") {
-            fastrand::Rng::with_seed(RandomState::new().hash_one(0)).shuffle(&mut settings.hosts);
+    let mut last_error = BoxError::from("no host is configured");
+    for host in &settings.hosts {
+        match connect_host(&settings, host).await {
+            Ok(database) => return Ok(database),
+            Err(error) => last_error = error,
         }
-        let mut last_error = BoxError::from("no host is configured");
-        for host in &settings.hosts {
-            match connect_host(&settings, host).await {
-                Ok(database) => return Ok(database),
-                Err(error) => last_error = error,
-            }
-        }
-        Err(match postrider_credentials::internal::advice_for(&*last_error) {
-            Some(advice) => format!("{}; {advice}", describe(&*last_error)).into(),
-            None => last_error,
-        })
     }
+    Err(match postrider_credentials::internal::advice_for(&*last_error) {
+        Some(advice) => format!("{}; {advice}", describe(&*last_error)).into(),
+        None => last_error,
+    })
 }
 
 /// Makes the one or two attempts that `sslmode` prescribes.
@@ -165,6 +139,7 @@ mod tests {
     use testenv::{Postgres, PostgresOptions, Tls};
 
     use super::*;
+    use crate::consumer::Urls;
 
     #[tokio::test]
     async fn an_outage_names_its_cause() -> Result<()> {

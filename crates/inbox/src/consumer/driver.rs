@@ -16,15 +16,12 @@ use super::errors::BoxError;
 use super::event::Event;
 use super::handle::{Gap, GapAnswer};
 use super::handle_error::HandleError;
-use super::judge::Waiting;
 use crate::inbox::Parameters;
 
 pub(super) type Answer<'a, T> = BoxFuture<'a, Result<T, BoxError>>;
 
-/// The application's connections and its handler.
+/// The application's database connections and its handler.
 pub(super) trait Driver: Send + Sync {
-    fn broker(&self) -> Answer<'_, lapin::Connection>;
-
     /// Opens or borrows a connection.
     fn database(&self) -> Answer<'_, Box<dyn RawConnection>>;
 
@@ -84,8 +81,8 @@ pub(super) trait RawTransaction: Send {
         on_answer: &'a (dyn Fn() + Sync),
     ) -> BoxFuture<'a, Result<(), HandleError>>;
 
-    /// Whether the client is waiting for the server if a handler's connection shows no sign of life.
-    fn waiting(&self) -> Waiting;
+    /// Whether the server receives a request every few seconds while the handler runs.
+    fn pings(&self) -> bool;
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::driver::Row;
 use super::errors::{BoxError, UNDEFINED_FUNCTION, sqlstate};
-use super::transaction::Transaction;
 
 /// Whether the default isolation level needs a newer inbox. The function `inbox_guard` came with the other levels.
-const NEEDS_NEWER_INBOX: &str = "
+pub(super) const NEEDS_NEWER_INBOX: &str = "
     select current_setting('default_transaction_isolation') not in ('read committed', 'read uncommitted')
         and not exists (select from pg_catalog.pg_proc where proname = 'inbox_guard') as is_needed";
 
@@ -17,8 +17,9 @@ pub(super) struct Fallbacks {
 
 impl Fallbacks {
     /// Whether a connection's handlers must run in READ COMMITTED, because the inbox supports no other level.
-    pub(super) async fn needs_read_committed(transaction: &mut Transaction<'_>) -> Result<bool, BoxError> {
-        let is_needed = transaction.query_one(NEEDS_NEWER_INBOX, &[]).await?.try_get("is_needed")?;
+    /// `row` is the result of [`NEEDS_NEWER_INBOX`].
+    pub(super) fn needs_read_committed(row: &Row) -> Result<bool, BoxError> {
+        let is_needed = row.try_get("is_needed")?;
         if is_needed {
             tracing::warn!(
                 "handlers run in READ COMMITTED instead of the configured isolation level, because the inbox is \

@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 use super::connections::{Connections, LOCK_WAIT, Profile};
 use super::driver::{RawConnection, Row};
 use super::errors::{BoxError, is_disconnect, is_read_only};
-use super::fallbacks::Fallbacks;
+use super::fallbacks::{Fallbacks, NEEDS_NEWER_INBOX};
 use super::judge::{Phase, Waiting};
 use super::transaction::{GUARD, State, Transaction, Usage};
 use super::watch::Purpose;
@@ -152,7 +152,8 @@ impl Loan<'_> {
         let mut transaction = self.begin(true, "").await?;
         let timeouts = transaction.query_one(DISABLE_TIMEOUTS, &[(&is_shared, Type::BOOL)]).await?;
         let mut overrides: String = timeouts.try_get("statements")?;
-        let read_committed = Fallbacks::needs_read_committed(&mut transaction).await?;
+        let read_committed =
+            Fallbacks::needs_read_committed(&transaction.query_one(NEEDS_NEWER_INBOX, &[]).await?)?;
         // Not every platform supports this setting.
         match transaction.execute(DETECT_DISCONNECT).await {
             Ok(_) => overrides.push_str(DETECT_DISCONNECT),

@@ -4,8 +4,10 @@
 //! one at a time, because lapin attaches a return to whichever confirm resolves next.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use lapin::{BasicProperties, Channel, Confirmation, Connection};
@@ -14,57 +16,41 @@ use tokio::time::timeout;
 
 use super::errors::BoxError;
 use super::event::Event;
-use super::outcome::Outcome;
+use super::rejection::Rejection;
+use super::runner::Park;
 use super::{REQUEST_TIMEOUT, Settings};
 
-/// The reason and failure history recorded on a parked message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Rejection {
-    pub(super) reason: Reason,
-    pub(super) error: String,
-    pub(super) attempts: i32,
-    /// This is `None` if the inbox has counted no failure.
-    pub(super) first_failed_at: Option<SystemTime>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reason {
-    /// A property is not valid UTF-8, so the handler was never called.
-    BadProperty,
-    Mismatch,
-    Poison,
-    Exhausted,
-    Early,
-}
-
-impl Reason {
-    pub(super) fn outcome(self) -> Outcome {
-        match self {
-            Self::BadProperty => Outcome::BadProperty,
-            Self::Mismatch => Outcome::Mismatch,
-            Self::Poison => Outcome::Poison,
-            Self::Exhausted => Outcome::Exhausted,
-            Self::Early => Outcome::Early,
-        }
-    }
-}
-
 /// Publishes parked messages on a dedicated channel, which is replaced after any failure.
-#[derive(Default)]
 pub(super) struct ParkingPublisher {
+    connection: Arc<Connection>,
     channel: Mutex<Option<Channel>>,
 }
 
+impl Park for ParkingPublisher {
+    fn park<'a>(
+        &'a self,
+        settings: &'a Settings,
+        consumer: &'a str,
+        event: &'a Event,
+        rejection: &'a Rejection,
+    ) -> BoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(self.publish(settings, consumer, event, rejection))
+    }
+}
+
 impl ParkingPublisher {
-    /// Parks one message.
-    pub(super) async fn park(
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection, channel: Mutex::default() }
+    }
+
+    async fn publish(
         &self,
-        connection: &Connection,
         settings: &Settings,
         consumer: &str,
         event: &Event,
         rejection: &Rejection,
     ) -> Result<(), BoxError> {
+        let connection = &*self.connection;
         let mut cached = self.channel.lock().await;
         // The channel is kept only on success. After a failure, a late confirm could be taken for the next
         // message's.
@@ -220,6 +206,7 @@ fn truncate(text: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::consumer::rejection::Reason;
 
     fn event(properties: BasicProperties) -> Event {
         Event {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Settings;
 use super::outcome::Outcome;
-use super::parking::Reason;
+use super::rejection::Reason;
 use super::result::StepResult;
 use super::retry::{Pause, Retry};
 use super::status::{NotReady, Problem};

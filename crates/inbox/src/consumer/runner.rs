@@ -3,23 +3,33 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lapin::Connection;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::Shared;
-use super::errors::describe;
+use super::errors::{BoxError, describe};
 use super::event::Event;
 use super::job::Job;
-use super::parking::{ParkingPublisher, Rejection};
+use super::rejection::Rejection;
 use super::result::StepResult;
 use super::step::Action;
 use super::store::unsaved;
+use super::{Settings, Shared};
+
+/// Publishes a message to the parking queue.
+pub(super) trait Park: Send + Sync {
+    fn park<'a>(
+        &'a self,
+        settings: &'a Settings,
+        consumer: &'a str,
+        event: &'a Event,
+        rejection: &'a Rejection,
+    ) -> BoxFuture<'a, Result<(), BoxError>>;
+}
 
 /// The context of one worker task.
 pub(super) struct Runner {
     pub(super) shared: Arc<Shared>,
-    pub(super) connection: Arc<Connection>,
-    pub(super) parking: Arc<ParkingPublisher>,
+    pub(super) parking: Arc<dyn Park>,
     /// Set when the session is ending, so that a batch starts no further handler.
     pub(super) draining: Arc<AtomicBool>,
 }
@@ -48,7 +58,7 @@ impl Runner {
             return unsaved(&error);
         }
         let consumer = shared.inbox.consumer();
-        match self.parking.park(&self.connection, &shared.settings, consumer, event, rejection).await {
+        match self.parking.park(&shared.settings, consumer, event, rejection).await {
             Ok(()) => StepResult::Parked,
             Err(error) => StepResult::Unparkable(describe(&*error)),
         }

@@ -30,7 +30,7 @@ use super::judge::must_resign;
 use super::outcome::Outcome;
 use super::parking::ParkingPublisher;
 use super::retry::Outage;
-use super::runner::Runner;
+use super::runner::{Park, Runner};
 use super::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
 use super::status::{NotReady, Problem};
 use super::step::Action;
@@ -67,7 +67,7 @@ pub(super) struct Session {
     connection: Arc<Connection>,
     events: BoxStream<'static, lapin::Event>,
     subscription: Subscription,
-    parking: Arc<ParkingPublisher>,
+    parking: Arc<dyn Park>,
     scheduler: Scheduler,
     tasks: JoinSet<TaskResult>,
     /// When the batch that is waiting for more messages must start.
@@ -95,18 +95,16 @@ impl Session {
             .await
             .map_err(|error| open_problem(NotReady::Database, &describe(&*error)))?;
         shared.warn_of_stranded().await;
-        let (connection, version) =
-            with_server_version(broker_step(shared.connections.driver.broker())).await;
+        let (connection, version) = with_server_version(broker_step((shared.connect_broker)())).await;
         let connection = Arc::new(connection?);
         if let Some(partitions) = &shared.partitions {
             partitions.warn_if_unbalanced(&shared.settings.queue, version.as_deref());
         }
-        let parking = Arc::new(ParkingPublisher::default());
+        let parking: Arc<dyn Park> = Arc::new(ParkingPublisher::new(Arc::clone(&connection)));
         let mut already_done = None;
         if let Some(delivery) = blocked {
             let runner = Runner {
                 shared: Arc::clone(&shared),
-                connection: Arc::clone(&connection),
                 parking: Arc::clone(&parking),
                 draining: Arc::default(),
             };
@@ -336,7 +334,6 @@ impl Session {
             }
             let runner = Runner {
                 shared: Arc::clone(&self.shared),
-                connection: Arc::clone(&self.connection),
                 parking: Arc::clone(&self.parking),
                 draining: Arc::clone(&self.draining),
             };

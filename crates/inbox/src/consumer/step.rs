@@ -1,7 +1,7 @@
 //! What the policy tells the runner.
 
 use super::outcome::Outcome;
-use super::parking::{Reason, Rejection};
+use super::rejection::{Reason, Rejection};
 use super::retry::Pause;
 use super::status::{NotReady, Problem};
 use crate::inbox::Failed;

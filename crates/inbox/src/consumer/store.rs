@@ -8,8 +8,8 @@ use super::errors::{BoxError, describe, is_bad_argument, is_invalid, is_locked, 
 use super::event::Event;
 use super::job::Job;
 use super::loan::Loan;
-use super::parking::{Reason, Rejection};
 use super::policy::Policy;
+use super::rejection::{Reason, Rejection};
 use super::result::StepResult;
 use crate::inbox::{Failed, Parameters, SET_BASELINE, can_skip_baseline, storable_texts};
 

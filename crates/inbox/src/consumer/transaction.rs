@@ -9,7 +9,7 @@ use super::errors::{
 };
 use super::event::Event;
 use super::handle_error::HandleError;
-use super::judge::Phase;
+use super::judge::{Phase, Waiting};
 use super::watchdog::Watched;
 use crate::inbox::Parameters;
 
@@ -104,9 +104,10 @@ impl<'a> Transaction<'a> {
     /// Returns the handler's result, unless the watchdog aborts it.
     pub(super) async fn handle(&mut self, event: &Event) -> Result<Result<(), HandleError>, Unanswered> {
         let watch = &self.usage.watch;
+        // A ping is outstanding on a silent connection, even if the handler is busy elsewhere.
+        let waiting = if self.raw.pings() { Waiting::Yes } else { Waiting::Unknown };
         let on_answer = || watch.note_answer();
-        let result =
-            watch.run(Phase::Handler, self.raw.waiting(), self.raw.handle(event, &on_answer)).await?;
+        let result = watch.run(Phase::Handler, waiting, self.raw.handle(event, &on_answer)).await?;
         Ok(if result.is_ok() && self.raw.is_given_up() {
             Err(HandleError::transient(GIVEN_UP))
         } else {

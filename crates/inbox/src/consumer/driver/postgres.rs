@@ -13,26 +13,21 @@ use tracing::Span;
 
 use super::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::connect::{Connect, Database};
-use crate::consumer::errors::{Panic, Summary};
+use crate::consumer::errors::Summary;
 use crate::consumer::event::Event;
 use crate::consumer::handle::{Gap, GapAnswer, Handle};
 use crate::consumer::handle_error::HandleError;
-use crate::consumer::judge::Waiting;
 use crate::error::known_error;
 use crate::inbox::Parameters;
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(in crate::consumer) struct PostgresDriver<C, H> {
-    pub(in crate::consumer) connect: C,
+    pub(in crate::consumer) connect: Arc<C>,
     pub(in crate::consumer) handler: Arc<H>,
 }
 
 impl<C: Connect, H: Handle> Driver for PostgresDriver<C, H> {
-    fn broker(&self) -> Answer<'_, lapin::Connection> {
-        Box::pin(async { Panic::catch("Connect::broker", async { self.connect.broker().await }).await? })
-    }
-
     fn database(&self) -> Answer<'_, Box<dyn RawConnection>> {
         Box::pin(async move {
             let database = self.connect.database().await?;
@@ -152,8 +147,7 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
         })
     }
 
-    /// A ping is outstanding, even if the handler is busy elsewhere.
-    fn waiting(&self) -> Waiting {
-        Waiting::Yes
+    fn pings(&self) -> bool {
+        true
     }
 }

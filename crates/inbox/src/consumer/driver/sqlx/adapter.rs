@@ -14,26 +14,19 @@ use super::version::sqlx::{
 };
 use super::version::trusted;
 use super::{HandleSqlx, TransactionManager as _, to_row};
-use crate::consumer::broker_url::connect_any;
 use crate::consumer::driver::{Answer, Driver, Ending, Pool, RawConnection, RawTransaction, Row};
 use crate::consumer::errors::{BoxError, Summary, Unanswered};
 use crate::consumer::event::Event;
 use crate::consumer::handle::{Gap, GapAnswer};
 use crate::consumer::handle_error::HandleError;
-use crate::consumer::judge::Waiting;
 use crate::inbox::Parameters;
 
 pub(in crate::consumer) struct SqlxDriver<H> {
-    pub(in crate::consumer) broker: String,
     pub(in crate::consumer) pool: PgPool,
     pub(in crate::consumer) handler: Arc<H>,
 }
 
 impl<H: HandleSqlx> Driver for SqlxDriver<H> {
-    fn broker(&self) -> Answer<'_, lapin::Connection> {
-        Box::pin(connect_any(&self.broker))
-    }
-
     fn database(&self) -> Answer<'_, Box<dyn RawConnection>> {
         Box::pin(async move {
             // The pool pings an idle connection before it lends it, and closes it if that wait is cancelled.
@@ -187,8 +180,8 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
     }
 
     /// The handler has exclusive use of the connection, and sqlx does not show what it does with it.
-    fn waiting(&self) -> Waiting {
-        Waiting::Unknown
+    fn pings(&self) -> bool {
+        false
     }
 }
 
