@@ -13,51 +13,30 @@
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
-mod acks;
-mod attempt;
-mod batch;
-mod broker_url;
-mod claim;
+// Each folder imports only those above it, and the shared types in this one.
+//
+// | folder | contents |
+// | --- | --- |
+// | `telemetry` | The status and the metrics |
+// | `database` | The drivers and their connections |
+// | `watchdog` | Loans, transactions and heartbeats |
+// | `handling` | Attempts, the policy, the scheduler and the stores |
+// | `broker` | The session, the subscription and parking |
+mod broker;
 mod compat;
-mod connect;
-mod connections;
-mod counters;
+pub(crate) mod database;
 #[cfg(test)]
 mod decisions;
-mod deferred;
-pub(crate) mod driver;
 mod errors;
 mod event;
-mod fallbacks;
-mod gap;
 mod handle;
 mod handle_error;
-mod heartbeats;
-mod job;
-mod judge;
-mod liveness;
-mod loan;
+mod handling;
 mod outcome;
-mod parking;
-mod partitions;
-mod policy;
-mod rejection;
-mod reporter;
-mod result;
-mod retry;
-mod runner;
-mod scheduler;
-mod series;
-mod session;
-mod status;
-mod step;
-mod store;
-mod subscription;
-mod transaction;
+mod telemetry;
 #[cfg(test)]
 mod url_tests;
 mod urls;
-mod watch;
 mod watchdog;
 
 use std::marker::PhantomData;
@@ -73,34 +52,34 @@ use tokio::sync::watch::Sender;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-pub use broker_url::connect_broker;
+pub use broker::url::connect_broker;
 pub use compat::*;
-pub use connect::{Connect, Database};
-pub use counters::{ConsumerMetrics, Counts};
+pub use database::connect::{Connect, Database};
 #[cfg(feature = "sqlx")]
-pub use driver::sqlx::HandleSqlx;
+pub use database::driver::sqlx::HandleSqlx;
 pub use errors::BoxError;
 pub use event::Event;
 pub use handle::{Gap, GapAnswer, Handle};
 pub use handle_error::HandleError;
+pub use handling::backoff::Retry;
 pub use outcome::Outcome;
-pub use retry::Retry;
-pub use status::{Health, NotReady, Status};
+pub use telemetry::counters::{ConsumerMetrics, Counts};
+pub use telemetry::status::{Health, NotReady, Status};
 pub use urls::Urls;
 
 use crate::inbox::Inbox;
-use connections::Connections;
-use deferred::Dispatcher;
-use driver::Driver;
-use driver::postgres::PostgresDriver;
+use broker::partitions::Partitions;
+use broker::session::{End, Session};
+use database::driver::Driver;
+use database::driver::postgres::PostgresDriver;
+use database::fallbacks::Fallbacks;
 use errors::Panic;
-use fallbacks::Fallbacks;
-use liveness::Liveness;
-use partitions::Partitions;
-use policy::Policy;
-use reporter::Reporter;
-use scheduler::Batches;
-use session::{End, Session};
+use handling::deferred::Dispatcher;
+use handling::liveness::Liveness;
+use handling::policy::Policy;
+use handling::reporter::Reporter;
+use handling::scheduler::Batches;
+use watchdog::connections::Connections;
 
 /// The timeout for a single request to the broker or the database.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -193,7 +172,7 @@ impl Settings {
 type ConnectBroker = Box<dyn Fn() -> BoxFuture<'static, Result<lapin::Connection, BoxError>> + Send + Sync>;
 
 /// State shared by all sessions and workers.
-struct Shared {
+pub(crate) struct Shared {
     settings: Settings,
     batches: Batches,
     partitions: Option<Partitions>,
@@ -325,13 +304,13 @@ impl<H: HandleSqlx> Consumer<sqlx::PgPool, H> {
         pool: sqlx::PgPool,
         handler: H,
     ) -> Self {
-        let driver = driver::sqlx::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
+        let driver = database::driver::sqlx::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
         Self::with_driver(settings, inbox, connect_by_url(broker.into()), Box::new(driver))
     }
 }
 
 #[cfg(feature = "sqlx-0_9")]
-impl<H: driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
+impl<H: database::driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
     /// Like [`new`](Consumer::new), but the handler receives a transaction of sqlx 0.9 from `pool`. `broker` has the form
     /// of [`Urls::broker`].
     ///
@@ -345,7 +324,7 @@ impl<H: driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
         pool: sqlx_0_9::PgPool,
         handler: H,
     ) -> Self {
-        let driver = driver::sqlx_0_9::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
+        let driver = database::driver::sqlx_0_9::adapter::SqlxDriver { pool, handler: Arc::new(handler) };
         Self::with_driver(settings, inbox, connect_by_url(broker.into()), Box::new(driver))
     }
 }
@@ -354,7 +333,7 @@ impl<H: driver::sqlx_0_9::HandleSqlx> Consumer<sqlx_0_9::PgPool, H> {
 fn connect_by_url(urls: String) -> ConnectBroker {
     Box::new(move || {
         let urls = urls.clone();
-        Box::pin(async move { broker_url::connect_any(&urls).await })
+        Box::pin(async move { broker::url::connect_any(&urls).await })
     })
 }
 

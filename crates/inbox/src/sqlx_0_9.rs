@@ -19,7 +19,7 @@ use ::sqlx_0_9::{PgConnection, Postgres, Transaction};
 pub use calls::{cancel, cancel_timer, commit, emit, schedule};
 
 #[cfg(feature = "consumer")]
-pub use crate::consumer::driver::sqlx_0_9::HandleSqlx;
+pub use crate::consumer::database::driver::sqlx_0_9::HandleSqlx;
 use crate::inbox::{Failed, Inbox, Message, Verdict};
 
 /// Why an inbox call failed. The message completes "failed to …".

@@ -38,15 +38,13 @@ fn is_root(path: &str) -> bool {
 #[derive(Default)]
 struct Tree {
     files: BTreeMap<Module, (String, Imports)>,
-    /// The folders that the table in the root's documentation lists. Each may import only those before it.
-    order: Vec<String>,
+    /// The folders that a table in a module's comments lists. Each may import only those before it.
+    orders: Vec<Vec<Module>>,
 }
 
 impl Tree {
     fn of(root: &str, files: &BTreeMap<String, String>) -> Result<Self> {
-        let rows = files[root].lines().skip_while(|line| !line.starts_with("//! | folder |"));
-        let order = rows.filter_map(|row| Some(row.strip_prefix("//! | `")?.split_once('`')?.0.to_owned()));
-        let mut tree = Self { order: order.collect(), ..Self::default() };
+        let mut tree = Self::default();
         let folder = root.rsplit_once('/').map_or("", |(folder, _)| folder);
         tree.add(root, Module::new(), folder, files)?;
         Ok(tree)
@@ -67,6 +65,10 @@ impl Tree {
                 self.add(&path, [&module[..], slice::from_ref(child)].concat(), &inner, files)?;
             }
         }
+        let comments = text.lines().filter_map(|line| line.strip_prefix("//! ").or(line.strip_prefix("// ")));
+        let rows = comments.skip_while(|line| !line.starts_with("| folder |"));
+        let names = rows.filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0.to_owned()));
+        self.orders.push(names.map(|name| [&module[..], &[name]].concat()).collect());
         self.files.insert(module, (path.to_owned(), imports));
         Ok(())
     }
@@ -83,13 +85,15 @@ impl Tree {
             violations.push(format!("{} imports itself through {}", paths[0], paths[1..].join(", then ")));
             named.extend(cycle);
         }
-        let rank = |module: &Module| self.order.iter().position(|folder| Some(folder) == module.first());
-        for (&module, targets) in &edges {
-            let latest = targets.iter().filter_map(|&target| rank(target)).max();
-            if let Some((_, later)) = rank(module).zip(latest).filter(|(own, latest)| latest > own) {
-                let (path, folder) = (&self.files[module].0, &self.order[later]);
-                violations
-                    .push(format!("{path} imports {folder}, which comes later in the order of folders"));
+        for order in &self.orders {
+            let rank = |module: &Module| order.iter().position(|folder| module.starts_with(folder));
+            for (&module, targets) in &edges {
+                let latest = targets.iter().filter_map(|&target| rank(target)).max();
+                if let Some((_, later)) = rank(module).zip(latest).filter(|(own, latest)| latest > own) {
+                    let (path, folder) = (&self.files[module].0, order[later].join("::"));
+                    violations
+                        .push(format!("{path} imports {folder}, which comes later in the order of folders"));
+                }
             }
         }
         violations
@@ -185,6 +189,17 @@ mod tests {
         check(&[root, ("a.rs", "use crate::b;"), ("b.rs", "use crate::c::C; // crate::a")], &[]);
         let tests = "#[cfg(test)] mod tests { use crate::a::A; }";
         check(&[root, ("a.rs", "use crate::b::B;"), ("b.rs", tests)], &[]);
+    }
+
+    #[test]
+    fn a_module_can_order_its_own_folders() {
+        let parent = ("m.rs", "// | folder |\n// | `a` |\n// | `b` |\nmod a; mod b;");
+        let files = |a, b| [("lib.rs", "mod m;"), parent, ("m/a.rs", a), ("m/b.rs", b)];
+        check(&files("", "use super::a::A;"), &[]);
+        check(
+            &files("use super::b::B;", ""),
+            &["c/src/m/a.rs imports m::b, which comes later in the order of folders"],
+        );
     }
 
     #[test]

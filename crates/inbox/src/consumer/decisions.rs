@@ -11,9 +11,9 @@ use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::dynamic_filter_fn;
 use tracing_subscriber::layer::{Identity, SubscriberExt as _};
 
-use super::job::{Job, Taken};
-use super::result::StepResult;
-use super::step::Action;
+use super::handling::job::{Job, Taken};
+use super::handling::result::StepResult;
+use super::handling::step::Action;
 use super::{Consumer, Event, Handle, HandleError, NotReady, Outcome, Settings, Urls};
 use crate::inbox::{Failed, Inbox};
 

@@ -23,7 +23,7 @@ pub(super) const UNDEFINED_FUNCTION: &str = "42883";
 /// A deadline has passed on a connection that is still open.
 #[derive(Debug, thiserror::Error)]
 #[error("the database has not answered within {0:?}")]
-pub(super) struct Unanswered(pub(super) Duration);
+pub(crate) struct Unanswered(pub(super) Duration);
 
 /// A transaction got no connection, although the database is answering the loop's other ones.
 #[derive(Debug, thiserror::Error)]

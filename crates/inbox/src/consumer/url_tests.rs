@@ -7,8 +7,8 @@ use postrider_credentials::libpq::Settings;
 use serde_json::{Value, json};
 use tokio_postgres::config::Host;
 
-use super::broker_url::{normalize, split};
-use super::connect::client_config;
+use super::broker::url::{normalize, split};
+use super::database::connect::client_config;
 
 /// Returns the result of `action` and what it has logged.
 fn with_log<T>(action: impl FnOnce() -> T) -> (T, String) {

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::broker_url::connect_any;
-use super::connect::{Connect, Database, connect_database};
+use super::broker::url::connect_any;
+use super::database::connect::{Connect, Database, connect_database};
 use super::errors::BoxError;
 
 /// Connects using two URLs. `Debug` hides them because they contain passwords.

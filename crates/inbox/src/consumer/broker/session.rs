@@ -1,0 +1,496 @@
+//! The event loop of one broker connection: receives deliveries, starts workers and sends acknowledgements.
+//!
+//! The broker redelivers whatever a session has not acknowledged, so a lost session drops the messages that are
+//! waiting. It lets the running attempts finish, because nothing suggests that their transactions are at fault.
+//!
+//! Every subscription counts as a delivery of the messages it receives, and a quorum queue drops a message after
+//! too many. A session therefore subscribes only when the database works and whatever blocked the previous
+//! session is fixed. An outage of any length then costs at most one delivery.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _};
+use lapin::Connection;
+use lapin::types::ShortString;
+use postrider_amqp::with_server_version;
+use tokio::select;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+
+use super::parking::ParkingPublisher;
+use super::subscription::Subscription;
+use crate::consumer::errors::{BoxError, describe};
+use crate::consumer::event::Event;
+use crate::consumer::handling::backoff::Outage;
+use crate::consumer::handling::batch::BatchEnd;
+use crate::consumer::handling::job::Job;
+use crate::consumer::handling::runner::{Park, Runner};
+use crate::consumer::handling::scheduler::{Batch, Batches, Delivery, Key, Scheduler};
+use crate::consumer::handling::step::Action;
+use crate::consumer::outcome::Outcome;
+use crate::consumer::telemetry::status::{NotReady, Problem};
+use crate::consumer::watchdog::judge::must_resign;
+use crate::consumer::watchdog::patrol::TICK;
+use crate::consumer::{REQUEST_TIMEOUT, Shared};
+
+/// Why a session ended.
+pub(crate) enum End {
+    /// The application asked the consumer to stop.
+    Stopped,
+    /// A message reached the hold limit. Closing the connection is the only way to requeue in order: a quorum
+    /// queue moves rejected messages, and those of a cancelled consumer, to its tail.
+    Renewed,
+    Lost(Problem),
+}
+
+/// The state of a session that starts no new work and waits for running handlers. A shutdown waits for
+/// `drain_limit`. A renewal waits for `handle_limit`, so that it can acknowledge what a slow handler has done.
+struct Draining {
+    end: End,
+    until: Instant,
+}
+
+/// The result of a worker task.
+enum TaskResult {
+    Processed { key: Key, delivery: Box<Delivery> },
+    Batch { batch: Vec<Delivery>, end: BatchEnd },
+    GapResolved { key: Key, deliveries: Vec<Delivery> },
+}
+
+pub(crate) struct Session {
+    shared: Arc<Shared>,
+    connection: Arc<Connection>,
+    events: BoxStream<'static, lapin::Event>,
+    subscription: Subscription,
+    parking: Arc<dyn Park>,
+    scheduler: Scheduler,
+    tasks: JoinSet<TaskResult>,
+    /// When the batch that is waiting for more messages must start.
+    batch_due: Option<Instant>,
+    outage: Outage,
+    /// The end of the pause that kept `start_workers` from starting more.
+    paused_until: Option<Instant>,
+    draining: Arc<AtomicBool>,
+    /// The messages whose last try failed because of an outage or the limit of deferred messages, by delivery tag.
+    blocked: BTreeMap<u64, Delivery>,
+    /// The messages that wait for room among the deferred ones. Their aggregates stay busy in the scheduler.
+    waiting_for_room: VecDeque<(Key, Delivery)>,
+    /// A message that was finished before subscribing. Its redelivery only needs an acknowledgement.
+    already_done: Option<Arc<Event>>,
+    /// Wakes the loop to check whether it must give up its subscription.
+    ticks: Interval,
+}
+
+impl Session {
+    /// Connects to both servers. If an outage blocked a message in the previous session, that message is processed
+    /// from memory first, and stays in `blocked` for as long as the outage lasts.
+    pub(crate) async fn open(shared: Arc<Shared>, blocked: &mut Option<Delivery>) -> Result<Self, Problem> {
+        shared
+            .wait_until_able()
+            .await
+            .map_err(|error| open_problem(NotReady::Database, &describe(&*error)))?;
+        shared.warn_of_stranded().await;
+        let (connection, version) = with_server_version(broker_step((shared.connect_broker)())).await;
+        let connection = Arc::new(connection?);
+        if let Some(partitions) = &shared.partitions {
+            partitions.warn_if_unbalanced(&shared.settings.queue, version.as_deref());
+        }
+        let parking: Arc<dyn Park> = Arc::new(ParkingPublisher::new(Arc::clone(&connection)));
+        let mut already_done = None;
+        if let Some(delivery) = blocked {
+            let runner = Runner {
+                shared: Arc::clone(&shared),
+                parking: Arc::clone(&parking),
+                draining: Arc::default(),
+            };
+            let job = &mut delivery.job;
+            loop {
+                runner.advance(job).await;
+                match &job.step.problem {
+                    None if job.suspects_outage() => {}
+                    None => break,
+                    Some(problem) if problem.is_full() => shared.health.set_subscription(Some(problem)),
+                    Some(Problem { reason, detail }) => {
+                        let id = &job.event.message_id;
+                        return Err(Problem::new(*reason, format!("process message {id:?}: {detail}")));
+                    }
+                }
+                sleep_until(job.due).await;
+            }
+            already_done =
+                blocked.take().map(|delivery| delivery.job).filter(Job::is_done).map(|job| job.event);
+        }
+        let events = connection.events_listener().boxed();
+        let subscription = Subscription::prepare(&connection, &shared.settings, shared.partitions.as_ref());
+        let subscription = broker_step(subscription).await?;
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Self {
+            ticks,
+            shared,
+            connection,
+            events,
+            subscription,
+            parking,
+            scheduler: Scheduler::default(),
+            tasks: JoinSet::new(),
+            batch_due: None,
+            outage: Outage::default(),
+            paused_until: None,
+            draining: Arc::default(),
+            blocked: BTreeMap::new(),
+            waiting_for_room: VecDeque::new(),
+            already_done,
+        })
+    }
+
+    /// Takes the oldest message that an outage is blocking.
+    pub(crate) fn take_blocked(&mut self) -> Option<Delivery> {
+        self.blocked.pop_first().map(|(_, delivery)| delivery)
+    }
+
+    /// Whether anything was acknowledged.
+    pub(crate) fn acknowledged_anything(&self) -> bool {
+        self.subscription.acknowledged_anything
+    }
+
+    /// Subscribes and handles deliveries. Call [`Self::close`] afterwards.
+    pub(crate) async fn run(&mut self, mut stop: Pin<&mut impl Future<Output = ()>>) -> End {
+        let subscribed = select! {
+            biased;
+            () = stop.as_mut() => return End::Stopped,
+            subscribed = broker_step(self.subscription.start(&self.connection)) => subscribed,
+        };
+        if let Err(problem) = subscribed {
+            return End::Lost(problem);
+        }
+        self.shared.health.set_subscription(None);
+        let mut draining: Option<Draining> = None;
+        loop {
+            let lost = match &mut draining {
+                None => {
+                    self.start_workers();
+                    self.step(stop.as_mut(), &mut draining).await.err()
+                }
+                Some(_) if self.tasks.is_empty() => return draining.map_or(End::Stopped, |state| state.end),
+                Some(Draining { end: End::Renewed, until }) if *until <= Instant::now() => {
+                    return End::Renewed;
+                }
+                Some(state) => self.drain(stop.as_mut(), state).await.err(),
+            };
+            self.draining.store(draining.is_some(), Ordering::Relaxed);
+            self.shared.metrics.set_in_progress(self.tasks.len());
+            match (lost, &draining) {
+                (None, Some(Draining { end: End::Stopped, .. })) => {}
+                (None, _) => {
+                    if let Some(problem) = self.reason_to_resign() {
+                        return End::Lost(problem);
+                    }
+                }
+                // Do not reconnect during shutdown.
+                (Some(_), Some(Draining { end: End::Stopped, .. })) => return End::Stopped,
+                (Some(outage), _) => return End::Lost(Problem::new(NotReady::Broker, describe(&*outage))),
+            }
+        }
+    }
+
+    /// A loop that cannot use the database leaves its messages to other processes.
+    fn reason_to_resign(&self) -> Option<Problem> {
+        let (problem, unable) = self.shared.health.database_problem()?;
+        let holds =
+            !self.tasks.is_empty() || !self.waiting_for_room.is_empty() || self.scheduler.oldest().is_some();
+        must_resign(unable, self.shared.connections.watchdog.deadline, holds).then(|| {
+            Problem::new(
+                NotReady::Database,
+                format!("the queue is left to other consumers: {}", problem.detail),
+            )
+        })
+    }
+
+    async fn step(
+        &mut self,
+        stop: Pin<&mut impl Future<Output = ()>>,
+        draining: &mut Option<Draining>,
+    ) -> Result<(), BoxError> {
+        let settings = &self.shared.settings;
+        let waiting_for_room = self.waiting_for_room.iter().map(|(_, delivery)| delivery.since);
+        let overdue =
+            waiting_for_room.chain(self.scheduler.oldest()).min().map(|since| since + settings.hold_limit);
+        let far = Instant::now() + REQUEST_TIMEOUT;
+        // While all workers are busy, a due retry must not wake the loop.
+        let free = self.tasks.len() < settings.workers;
+        let deadline = if free { self.scheduler.deadline(settings.early_wait) } else { None };
+        let deadline = self.paused_until.or(deadline.into_iter().chain(self.batch_due).min());
+        let acks_due = self.subscription.acks.due();
+        select! {
+            biased;
+            () = stop => *draining = Some(self.stopped()),
+            // Finish work before accepting deliveries, to free workers.
+            Some(done) = self.tasks.join_next() => self.on_task_end(done?).await?,
+            () = sleep_until(acks_due.unwrap_or(far)), if acks_due.is_some() => self.subscription.flush().await?,
+            event = self.events.next() => check_event(event)?,
+            () = sleep_until(overdue.unwrap_or(far)), if overdue.is_some() => {
+                let until = Instant::now() + settings.handle_limit + REQUEST_TIMEOUT;
+                *draining = Some(Draining { end: End::Renewed, until });
+            }
+            _ = self.ticks.tick() => {}
+            delivery = self.subscription.next() => {
+                let delivery = delivery?;
+                let tag = delivery.delivery_tag;
+                let event = Arc::new(Event::of(delivery));
+                if self.already_done.take_if(|done| event.is_redelivery_of(done)).is_some() {
+                    self.subscription.acks.settle(tag, Instant::now());
+                    return self.subscription.flush().await;
+                }
+                self.scheduler.push(Delivery::new(tag, event, Instant::now()));
+            }
+            // A retry, a gap or a batch is due, or a pause has ended.
+            () = sleep_until(deadline.unwrap_or(far)), if free => {}
+        }
+        Ok(())
+    }
+
+    /// Gives the worker its next task, and sends the acknowledgements unless they can wait for that.
+    async fn on_task_end(&mut self, done: TaskResult) -> Result<(), BoxError> {
+        // Batches need the whole prefetch. A redelivery must also be harmless, which it is not for a parked message.
+        let may_wait = self.shared.batches.size == 1
+            && matches!(&done, TaskResult::Processed { delivery, .. }
+                if matches!(delivery.job.step.outcome, Some(Outcome::Process | Outcome::Duplicate)));
+        self.settle(done);
+        let running = self.tasks.len();
+        // The next handler runs while lapin's thread writes the acknowledgements.
+        self.start_workers();
+        let is_idle = self.tasks.len() == running;
+        if !may_wait || is_idle || self.subscription.acks.due().is_some_and(|due| due <= Instant::now()) {
+            self.subscription.flush().await?;
+        }
+        Ok(())
+    }
+
+    fn stopped(&self) -> Draining {
+        Draining { end: End::Stopped, until: Instant::now() + self.shared.settings.drain_limit }
+    }
+
+    /// Waits for one running handler, or aborts all of them at the deadline of a shutdown.
+    async fn drain(
+        &mut self,
+        stop: Pin<&mut impl Future<Output = ()>>,
+        draining: &mut Draining,
+    ) -> Result<(), BoxError> {
+        self.subscription.flush().await?;
+        select! {
+            biased;
+            () = stop, if !matches!(draining.end, End::Stopped) => *draining = self.stopped(),
+            Some(done) = self.tasks.join_next() => match done {
+                // The task was aborted at the deadline below.
+                Err(ended) if ended.is_cancelled() => {}
+                done => self.settle(done?),
+            },
+            event = self.events.next() => check_event(event)?,
+            _ = self.ticks.tick() => {}
+            () = sleep_until(draining.until), if matches!(draining.end, End::Stopped) => self.tasks.abort_all(),
+        }
+        Ok(())
+    }
+
+    /// Acknowledges what is settled and closes the connection. This needs a timeout, because a resource alarm
+    /// blocks a connection that has published.
+    pub(crate) async fn close(&mut self, limit: Duration) {
+        self.draining.store(true, Ordering::Relaxed);
+        // The results do not matter, because the connection is dropped next and the broker redelivers.
+        let _ = timeout(limit, async {
+            let _ = self.subscription.flush().await;
+            self.connection.close(200, ShortString::default()).await
+        })
+        .await;
+    }
+
+    /// Waits for the attempts that are still running after [`Self::close`]. This is cancel safe.
+    ///
+    /// Aborting them would repeat healthy handlers, and leave the server a session for each commit that awaits a standby.
+    pub(crate) async fn finish_tasks(&mut self) {
+        while let Some(done) = self.tasks.join_next().await {
+            // The broker redelivers the message of a task that has panicked.
+            if let Ok(done) = done {
+                self.settle(done);
+            }
+            self.shared.metrics.set_in_progress(self.tasks.len());
+        }
+    }
+
+    /// Starts a worker for each due message or batch, up to the concurrency limit.
+    fn start_workers(&mut self) {
+        let now = Instant::now();
+        (self.batch_due, self.paused_until) = (None, None);
+        while self.tasks.len() < self.shared.settings.workers {
+            self.paused_until = self.outage.pause(now);
+            if self.paused_until.is_some() {
+                return;
+            }
+            let runner = Runner {
+                shared: Arc::clone(&self.shared),
+                parking: Arc::clone(&self.parking),
+                draining: Arc::clone(&self.draining),
+            };
+            // At the limit of deferred messages, only the stores that have hit it are repeated.
+            if self.blocked.values().any(Delivery::is_waiting_for_room) {
+                let due = self.waiting_for_room.front().map_or(now + REQUEST_TIMEOUT, |(_, it)| it.job.due);
+                if due <= now
+                    && let Some((key, delivery)) = self.waiting_for_room.pop_front()
+                {
+                    self.start_single(runner, key, delivery);
+                    continue;
+                }
+                self.paused_until = Some(due);
+                return;
+            }
+            if let Some((key, deliveries)) = self.scheduler.next_gap(now, self.shared.settings.early_wait) {
+                self.tasks.spawn(async move {
+                    TaskResult::GapResolved { key, deliveries: runner.close_gap(deliveries).await }
+                });
+                continue;
+            }
+            match self.next_batch(now) {
+                Batch::Ready(mut batch) => {
+                    self.tasks.spawn(async move {
+                        let end = runner.work_on_batch(&mut batch).await;
+                        TaskResult::Batch { batch, end }
+                    });
+                }
+                Batch::Filling(until) => {
+                    self.batch_due = Some(until);
+                    return;
+                }
+                Batch::None => {
+                    let Some((key, delivery)) = self.scheduler.next(now) else { return };
+                    self.start_single(runner, key, delivery);
+                }
+            }
+            self.outage.on_start(&self.shared.settings.retry, now);
+        }
+    }
+
+    fn start_single(&mut self, runner: Runner, key: Key, mut delivery: Delivery) {
+        self.tasks.spawn(async move {
+            runner.advance(&mut delivery.job).await;
+            TaskResult::Processed { key, delivery: Box::new(delivery) }
+        });
+    }
+
+    fn next_batch(&mut self, now: Instant) -> Batch {
+        let Batches { size, wait } = self.shared.batches;
+        if size == 1 {
+            return Batch::None;
+        }
+        // Waiting is pointless if the broker may deliver nothing more.
+        let is_full = self.subscription.acks.is_prefetch_reached();
+        self.scheduler.next_batch(now, Batches { size, wait: if is_full { Duration::ZERO } else { wait } })
+    }
+
+    /// Applies a worker's result.
+    fn settle(&mut self, done: TaskResult) {
+        let now = Instant::now();
+        match done {
+            TaskResult::GapResolved { key, deliveries } => self.scheduler.reschedule(&key, deliveries),
+            TaskResult::Batch { batch, end } => {
+                self.note_database(matches!(end, BatchEnd::Committed(_)), now);
+                let committed = if let BatchEnd::Committed(count) = end { count } else { 0 };
+                for delivery in &batch[..committed] {
+                    self.subscription.acks.settle(delivery.tag, now);
+                }
+                self.scheduler.finish_batch(batch, committed, now);
+            }
+            TaskResult::Processed { key, delivery } => {
+                let problem = delivery.job.step.problem.as_ref().map(|problem| problem.reason);
+                // Neither parking nor one lost connection says whether the database works.
+                if problem != Some(NotReady::Parking) && !delivery.job.suspects_outage() {
+                    self.note_database(problem != Some(NotReady::Database), now);
+                }
+                self.note_problem(&delivery);
+                match (&delivery.job.step.action, problem) {
+                    (Action::Acknowledge, _) => {
+                        self.scheduler.settled(&key, now);
+                        self.subscription.acks.settle(delivery.tag, now);
+                    }
+                    (Action::WaitForPredecessor, None) => self.scheduler.hold(&key, *delivery, now),
+                    (_, Some(NotReady::Full)) => self.waiting_for_room.push_back((key, *delivery)),
+                    _ => self.scheduler.reschedule(&key, vec![*delivery]),
+                }
+            }
+        }
+    }
+
+    /// Updates the blocked messages and the status after a try.
+    fn note_problem(&mut self, delivery: &Delivery) {
+        if delivery.job.step.problem.is_some() {
+            self.blocked.insert(delivery.tag, delivery.clone());
+        } else if self.blocked.remove(&delivery.tag).is_none() {
+            return;
+        }
+        let problem = self.blocked.values().find_map(|it| it.job.step.problem.as_ref());
+        self.shared.health.set_deliveries(problem);
+    }
+
+    fn note_database(&mut self, is_usable: bool, now: Instant) {
+        if is_usable {
+            self.outage = Outage::default();
+        } else {
+            self.outage.on_failure(&self.shared.settings.retry, now);
+        }
+    }
+}
+
+impl Shared {
+    /// Fails unless a claim succeeds. It also waits for retries that are in trouble, which would end the subscription.
+    async fn wait_until_able(&self) -> Result<(), BoxError> {
+        self.check_database().await?;
+        while let Some((problem, _)) = self.health.database_problem() {
+            self.health.set_subscription(Some(&problem));
+            sleep(2 * TICK).await;
+            self.check_database().await?;
+        }
+        if self.partitions.is_some() {
+            self.adopt_partitions().await?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // The first poll starts to close the connection. The subscription must not be dropped before that.
+        drop(self.connection.close(200, ShortString::default()).now_or_never());
+        // Dropping the session aborts its workers.
+        self.shared.metrics.set_in_progress(0);
+    }
+}
+
+/// Runs a request to the broker while a session opens, with a timeout, and formats its error for the log.
+async fn broker_step<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, Problem> {
+    let error = match timeout(REQUEST_TIMEOUT, step).await {
+        Ok(Ok(opened)) => return Ok(opened),
+        Ok(Err(error)) => describe(&*error),
+        Err(_) => format!("no answer within {REQUEST_TIMEOUT:?}"),
+    };
+    Err(open_problem(NotReady::Broker, &error))
+}
+
+fn open_problem(reason: NotReady, error: &str) -> Problem {
+    Problem::new(reason, format!("open the session: {error}"))
+}
+
+/// Returns an error if a lapin event means that the connection is lost.
+fn check_event(event: Option<lapin::Event>) -> Result<(), BoxError> {
+    match event {
+        // An error on the parking channel is reported to the worker that published.
+        Some(lapin::Event::Error(error)) if error.is_amqp_soft_error() => Ok(()),
+        Some(lapin::Event::Error(error)) => Err(error.into()),
+        Some(_) => Ok(()),
+        None => Err("the connection was closed".into()),
+    }
+}

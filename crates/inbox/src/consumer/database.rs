@@ -1,0 +1,5 @@
+//! The database drivers and their connections.
+
+pub(super) mod connect;
+pub(crate) mod driver;
+pub(super) mod fallbacks;

@@ -1,0 +1,168 @@
+//! Handles several messages in one transaction.
+//!
+//! Each message is claimed just before its handler runs, so a batch can commit early: at a shutdown, after
+//! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
+//! messages that it has reached are handled singly.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::attempt::after_handler;
+use super::claim::{Claimed, claim_next, declare_claims};
+use super::result::StepResult;
+use super::runner::Runner;
+use super::scheduler::Delivery;
+use crate::consumer::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
+use crate::consumer::handle_error::HandleError;
+use crate::consumer::outcome::Outcome;
+use crate::consumer::watchdog::loan::Loan;
+use crate::consumer::watchdog::transaction::State;
+use crate::inbox::Verdict;
+
+/// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
+/// would deadlock again and again.
+const TURNS: Duration = Duration::from_secs(30);
+
+/// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
+const INTERFERENCE: [&str; 3] = ["55P03", "57014", "42P07"];
+
+/// What a batch has achieved.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BatchEnd {
+    /// This many of its first messages can be acknowledged.
+    Committed(usize),
+    /// The database is unavailable.
+    Outage,
+}
+
+impl Runner {
+    pub(crate) async fn work_on_batch(self, batch: &mut [Delivery]) -> BatchEnd {
+        batch[0].batchable = false;
+        let mut outcomes = Vec::new();
+        let Err(error) = self.try_batch(batch, &mut outcomes).await else {
+            return BatchEnd::Committed(outcomes.len());
+        };
+        tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
+        if is_conflict(&*error) {
+            self.take_turns();
+        } else if outcomes.is_empty() && !is_invalid(&*error) {
+            self.shared.outages.fetch_add(1, Ordering::Relaxed);
+            return BatchEnd::Outage;
+        }
+        BatchEnd::Committed(0)
+    }
+
+    /// On success, leaves the outcomes of the committed messages in `outcomes`.
+    async fn try_batch(&self, batch: &mut [Delivery], outcomes: &mut Vec<Outcome>) -> Result<(), BoxError> {
+        let shared = &self.shared;
+        let _turn = shared.turn(false).await;
+        let mut loan = shared.connections.borrow().await?;
+        let started = Instant::now();
+        let failure = self.attempt_batch(batch, &mut loan, outcomes).await?;
+        let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
+        if let Some((error, state)) = failure {
+            if loan.is_aborted() {
+                return Err(error.into());
+            }
+            let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
+            if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
+                return Err(error.into());
+            }
+            let result = after_handler(&error, state);
+            if matches!(result, StepResult::Conflict(_)) {
+                self.take_turns();
+            }
+            // The step is performed in the message's own turn. It would otherwise overtake the earlier messages of its
+            // aggregate, which were rolled back with it.
+            batch[index].job.duration = share;
+            shared.decide(&mut batch[index].job, &result);
+            outcomes.clear();
+        }
+        for (delivery, outcome) in batch.iter_mut().zip(outcomes) {
+            delivery.job.duration = share;
+            shared.decide(&mut delivery.job, &StepResult::Settled(*outcome));
+        }
+        Ok(())
+    }
+
+    /// Claims, handles and commits, and adds an outcome for each claim. Returns the failure of the last claimed
+    /// message's handler, if any. An error cannot be attributed to one message.
+    async fn attempt_batch(
+        &self,
+        batch: &mut [Delivery],
+        loan: &mut Loan<'_>,
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<Option<(HandleError, State)>, BoxError> {
+        let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
+        let started = Instant::now();
+        let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
+        let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
+        let (mut transaction, mut claimed) = shared.begin_claim(loan, &claims[0], take_turn).await?;
+        shared.health.note_claim(false);
+        if let Err(error) =
+            timeout(limit, declare_claims(&shared.inbox, &mut transaction, &claims[1..])).await?
+        {
+            // Any of the messages may have an id that the database cannot store.
+            for delivery in batch {
+                delivery.batchable = false;
+            }
+            return Err(transaction.fail(error).await);
+        }
+        for (index, delivery) in batch.iter_mut().enumerate() {
+            let event = &delivery.job.event;
+            if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
+                if index == 0 {
+                    transaction.abort().await;
+                    return Ok(None);
+                }
+                break;
+            }
+            if index > 0 {
+                delivery.batchable = false;
+                claimed = match timeout(shared.claim_wait(), claim_next(&mut transaction)).await? {
+                    Ok(next) => next,
+                    Err(error) if is_guard_error(&*error) => {
+                        let state = timeout(limit, transaction.roll_back_guarded()).await?;
+                        return Ok(Some((HandleError::transient(error), state)));
+                    }
+                    Err(error) => return Err(transaction.fail(error).await),
+                };
+            }
+            let Claimed::Verdict(verdict) = claimed else {
+                shared.decide(&mut delivery.job, &StepResult::Behind);
+                break;
+            };
+            outcomes.push(match verdict {
+                Verdict::Process => Outcome::Process,
+                Verdict::Duplicate => Outcome::Duplicate,
+                Verdict::Stale => Outcome::Stale,
+                Verdict::Early | Verdict::Mismatch => break,
+            });
+            if verdict == Verdict::Process
+                && let Err(error) = shared.call_handler(event, &mut transaction).await?
+            {
+                return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
+            }
+        }
+        match transaction.commit_guarded().await {
+            Ok(()) => Ok(None),
+            Err((error, state)) if is_guard_error(&*error) && outcomes.last() == Some(&Outcome::Process) => {
+                Ok(Some((HandleError::Transient(error), state)))
+            }
+            Err((error, _)) => Err(error),
+        }
+    }
+
+    fn take_turns(&self) {
+        *self.shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
+    }
+}
+
+/// Whether a statement failed because the preceding handler has broken or ended the transaction.
+fn is_guard_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(sqlstate(error), "25P02" | "34000")
+}

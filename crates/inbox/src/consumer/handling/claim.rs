@@ -1,0 +1,177 @@
+//! The consumer's claims. With `retry_for`, they also ask whether the aggregate has deferred messages.
+
+use std::time::Duration;
+
+use tokio_postgres::types::Type;
+
+use super::job::Taken;
+use crate::consumer::Shared;
+use crate::consumer::errors::BoxError;
+use crate::consumer::event::Event;
+use crate::consumer::watchdog::loan::Loan;
+use crate::consumer::watchdog::transaction::Transaction;
+use crate::error::Error;
+use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
+
+/// The parameters are those of [`CLAIM`], followed by the number of a deferred message.
+const CLAIM_IN_ORDER: &str = "select postrider.inbox_claim_in_order($1, $2, $3, null, $4, $5, $6, $7, $8)";
+
+/// The identity under which a message is claimed.
+#[derive(Debug, Default)]
+pub(crate) struct Claim<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) source: &'a str,
+    pub(crate) body: &'a [u8],
+    pub(crate) aggregate: Option<String>,
+    pub(crate) seq: Option<i64>,
+    /// Whether the message must stay behind the deferred messages of its aggregate.
+    pub(crate) in_order: bool,
+    /// The number under which the message is stored, if this is the retry of a deferred message.
+    pub(crate) taken: Option<i64>,
+}
+
+/// The answer to a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Claimed {
+    Verdict(Verdict),
+    /// The aggregate has deferred messages, so this one must be stored behind them.
+    Defer,
+}
+
+impl Claimed {
+    pub(crate) fn parse(word: &str) -> Result<Self, Error> {
+        if word == "defer" { Ok(Self::Defer) } else { Verdict::parse(word).map(Self::Verdict) }
+    }
+}
+
+impl Shared {
+    /// Checks that claims work, by claiming a dummy id and rolling back. The id is random, so that a process frozen
+    /// during the check blocks no other.
+    pub(crate) async fn check_database(&self) -> Result<(), BoxError> {
+        self.try_claim(&mut self.connections.borrow().await?, self.claim_wait()).await
+    }
+
+    /// Like [`Self::check_database`], with a given connection and limit.
+    pub(crate) async fn try_claim(&self, loan: &mut Loan<'_>, lock_wait: Duration) -> Result<(), BoxError> {
+        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
+        let claim = Claim { id: &id, in_order: self.policy.defers(), ..Claim::default() };
+        let mut transaction = loan.begin_guarded(lock_wait).await?;
+        match claim.make(&self.inbox, &mut transaction).await {
+            Ok(_) => transaction.roll_back().await,
+            Err(error) => Err(transaction.fail(error).await),
+        }
+    }
+
+    /// How long a claim may wait for a concurrent copy of its message.
+    pub(crate) fn claim_wait(&self) -> Duration {
+        self.connections.claim_wait().min(self.settings.handle_limit)
+    }
+
+    /// Begins a transaction and claims a message in it.
+    ///
+    /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
+    pub(crate) async fn begin_claim<'a>(
+        &self,
+        loan: &'a mut Loan<'_>,
+        claim: &Claim<'_>,
+        take_turn: bool,
+    ) -> Result<(Transaction<'a>, Claimed), BoxError> {
+        let mut transaction = loan.begin_guarded(self.claim_wait()).await?;
+        if take_turn {
+            let call = "select pg_advisory_xact_lock(1886352245, hashtext(encode($1, 'hex')))::text";
+            if let Err(error) =
+                transaction.query(call, &[(&self.inbox.consumer().as_bytes(), Type::BYTEA)]).await
+            {
+                return Err(transaction.fail(error).await);
+            }
+        }
+        match claim.make(&self.inbox, &mut transaction).await {
+            Ok(claimed) => Ok((transaction, claimed)),
+            Err(error) => Err(transaction.fail(error).await),
+        }
+    }
+
+    /// Returns the claim for a message that the broker has delivered.
+    pub(crate) fn claim_for<'a>(&self, event: &'a Event) -> Claim<'a> {
+        let (in_order, aggregate) = (self.policy.defers(), event.aggregate());
+        let seq = event.aggregate_seq.filter(|_| self.settings.check_sequence && aggregate.is_some());
+        let aggregate = match seq {
+            Some(_) => aggregate,
+            // Two aggregates that get the same name here only wait for each other.
+            None => aggregate.filter(|_| in_order).map(|name| name.replace('\0', "\u{FFFD}")),
+        };
+        Claim { id: &event.message_id, source: "", body: &event.body, aggregate, seq, in_order, taken: None }
+    }
+}
+
+impl<'a> Claim<'a> {
+    /// Returns the claim for a retry, which uses the names under which the message was stored.
+    pub(crate) fn for_retry(taken: &'a Taken, body: &'a [u8]) -> Self {
+        let Taken { message_id: id, source, aggregate, seq, number, .. } = taken;
+        Self {
+            id,
+            source,
+            body,
+            aggregate: aggregate.clone(),
+            seq: *seq,
+            in_order: true,
+            taken: Some(*number),
+        }
+    }
+
+    /// Makes the claim in one round trip, and then lifts the limit on its wait.
+    async fn make(&self, inbox: &Inbox, transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
+        let hash = content_sha256(self.body);
+        let parameters: &Parameters<'_> = &[
+            (&inbox.consumer(), Type::TEXT),
+            (&self.id, Type::TEXT),
+            (&self.source, Type::TEXT),
+            (&self.aggregate, Type::TEXT),
+            (&self.seq, Type::INT8),
+            (&inbox.start_at_one, Type::BOOL),
+            (&hash.as_slice(), Type::BYTEA),
+            (&self.taken, Type::INT8),
+        ];
+        let (call, parameters) =
+            if self.in_order { (CLAIM_IN_ORDER, parameters) } else { (CLAIM, &parameters[..7]) };
+        let call = format!("{call} as verdict, pg_backend_pid(), set_config('lock_timeout', '0', true)");
+        let row = transaction.query_one(&call, parameters).await?;
+        transaction.set_backend(row.try_get("pg_backend_pid")?);
+        Ok(Claimed::parse(row.try_get("verdict")?)?)
+    }
+}
+
+/// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
+pub(crate) async fn declare_claims(
+    inbox: &Inbox,
+    transaction: &mut Transaction<'_>,
+    claims: &[Claim<'_>],
+) -> Result<(), BoxError> {
+    let function = if claims.iter().any(|it| it.in_order) { "inbox_claim_in_order" } else { "inbox_claim" };
+    let call = format!(
+        "declare postrider_claims no scroll cursor for
+        select postrider.{function}($1, id, source, null, aggregate, seq, $2, hash)
+        from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)"
+    );
+    let (ids, sources): (Vec<_>, Vec<_>) = claims.iter().map(|it| (it.id, it.source)).unzip();
+    let (aggregates, seqs): (Vec<_>, Vec<_>) =
+        claims.iter().map(|it| (it.aggregate.as_deref(), it.seq)).unzip();
+    let hashes: Vec<_> = claims.iter().map(|it| content_sha256(it.body).to_vec()).collect();
+    let parameters: &Parameters<'_> = &[
+        (&inbox.consumer(), Type::TEXT),
+        (&inbox.start_at_one, Type::BOOL),
+        (&ids, Type::TEXT_ARRAY),
+        (&sources, Type::TEXT_ARRAY),
+        (&aggregates, Type::TEXT_ARRAY),
+        (&seqs, Type::INT8_ARRAY),
+        (&hashes, Type::BYTEA_ARRAY),
+    ];
+    transaction.query(&call, parameters).await?;
+    Ok(())
+}
+
+/// Makes the next claim that [`declare_claims`] prepared. Like the guard, its cursor exists only in the
+/// consumer's transaction, so the claim fails if a handler has ended that.
+pub(crate) async fn claim_next(transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
+    Ok(Claimed::parse(&transaction.execute("fetch postrider_claims").await?.unwrap_or_default())?)
+}

@@ -1,0 +1,48 @@
+//! Looks for messages that were deferred under other settings, before the consumer subscribes.
+
+use std::sync::atomic::Ordering;
+
+use tokio_postgres::types::Type;
+
+use crate::consumer::Shared;
+use crate::consumer::errors::{BoxError, UNDEFINED_FUNCTION, describe, sqlstate};
+use crate::inbox::Parameters;
+
+impl Shared {
+    /// Moves the messages that were deferred under the name of a partition to the name that the partitions share.
+    pub(crate) async fn adopt_partitions(&self) -> Result<(), BoxError> {
+        let queue = &self.settings.queue;
+        let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (queue, Type::TEXT)];
+        let row = self.connections.call("select postrider.inbox_adopt_partitions($1, $2)", parameters).await;
+        let messages: i64 = row?.try_get("inbox_adopt_partitions")?;
+        if messages > 0 {
+            tracing::info!(queue, messages, "took over the deferred messages of the partitions");
+        }
+        Ok(())
+    }
+
+    /// Warns once if the consumer has deferred messages that this loop will not retry.
+    pub(crate) async fn warn_of_stranded(&self) {
+        if self.checked_stranded.load(Ordering::Relaxed) {
+            return;
+        }
+        let queue = self.policy.defers().then_some(&self.settings.queue);
+        let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (&queue, Type::TEXT)];
+        let row = self.connections.call("select postrider.inbox_stranded($1, $2)", parameters).await;
+        match row.and_then(|row| row.try_get::<Option<String>>("inbox_stranded")) {
+            Ok(Some(warning)) => tracing::warn!("{warning}"),
+            Err(error) if sqlstate(&*error) == UNDEFINED_FUNCTION => {
+                if queue.is_some() {
+                    tracing::warn!("postrider.inbox_stranded is missing: run `postrider init --inbox`");
+                }
+            }
+            Ok(None) => {}
+            Err(error) => {
+                // The next session asks again.
+                tracing::warn!("cannot check for stranded messages: {}", describe(&*error));
+                return;
+            }
+        }
+        self.checked_stranded.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,104 @@
+//! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
+
+use std::collections::HashSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::select;
+use tokio_postgres::types::{ToSql, Type};
+
+use super::claim::Claim;
+use super::result::StepResult;
+use crate::consumer::Shared;
+use crate::consumer::errors::{BoxError, Unanswered, describe};
+use crate::consumer::watchdog::loan::Loan;
+use crate::inbox::{Failed, Parameters};
+
+/// How long a shutdown may be delayed in order to record that a handler has not crashed.
+pub(crate) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Liveness {
+    /// The ids for which the inbox has a note that this consumer has started an attempt.
+    noted: Mutex<HashSet<String>>,
+}
+
+impl Liveness {
+    pub(crate) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Shared {
+    /// Makes the attempt count even if the process dies. Returns a result if the handler must not run.
+    pub(crate) async fn note_start(
+        &self,
+        loan: &mut Loan<'_>,
+        claim: &Claim<'_>,
+        alone: bool,
+    ) -> Result<Option<StepResult>, BoxError> {
+        let id = claim.id;
+        if self.liveness.noted().contains(id) {
+            return Ok(None);
+        }
+        self.set_baseline(loan, claim).await?;
+        let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
+        let (call, third): (_, (&(dyn ToSql + Sync), _)) = if claim.in_order {
+            ("select * from postrider.inbox_start_in_order($1, $2, $3, $4)", (&claim.aggregate, Type::TEXT))
+        } else {
+            ("select * from postrider.inbox_start_attempt($1, $2, $3, $4)", (&limit, Type::INT4))
+        };
+        let consumer = self.inbox.consumer();
+        let parameters: &Parameters<'_> =
+            &[(&consumer, Type::TEXT), (&id, Type::TEXT), third, (&alone, Type::BOOL)];
+        let Some(row) = self.fallbacks.optional(loan.call_impatiently(call, parameters).await)? else {
+            return Ok(None);
+        };
+        Ok(match row.try_get("verdict")? {
+            "alone" => Some(StepResult::Suspect),
+            "defer" => Some(StepResult::Behind),
+            "exhausted" => {
+                let counted =
+                    Failed { attempts: row.try_get("attempts")?, first_at: row.try_get("first_failed_at")? };
+                Some(StepResult::Crashed(row.try_get("last_error")?, counted))
+            }
+            _ => {
+                self.liveness.noted().insert(id.to_owned());
+                None
+            }
+        })
+    }
+
+    pub(crate) async fn cancel_note(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
+        if self.liveness.noted().contains(id) {
+            let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
+            self.fallbacks.optional(
+                loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await,
+            )?;
+            self.liveness.noted().remove(id);
+        }
+        Ok(())
+    }
+
+    /// Keeps the attempts that a session has left unfinished from being counted as crashes.
+    pub(crate) async fn cancel_notes(&self) {
+        let ids = self.liveness.noted().clone();
+        if ids.is_empty() {
+            return;
+        }
+        let cancel = async {
+            let mut loan = self.connections.borrow().await?;
+            for id in &ids {
+                self.cancel_note(&mut loan, id).await?;
+            }
+            Ok::<_, BoxError>(())
+        };
+        let result = select! {
+            result = cancel => result,
+            () = self.stopped_for(CANCEL_LIMIT) => Err(Unanswered(CANCEL_LIMIT).into()),
+        };
+        if let Err(error) = result {
+            tracing::warn!("an interrupted handler may count as an attempt: {}", describe(&*error));
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! What the application can observe: the status and the metrics.
+
+pub(super) mod counters;
+pub(super) mod series;
+pub(super) mod status;

@@ -1,0 +1,113 @@
+//! Lends database connections, and cleans up after those that have failed.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::patrol::Watchdog;
+use crate::consumer::REQUEST_TIMEOUT;
+use crate::consumer::database::driver::{Driver, RawConnection};
+use crate::consumer::errors::{BoxError, Panic, Unanswered};
+use crate::consumer::telemetry::status::Health;
+
+/// The consumer's own connections are closed when they have been idle for this long, apart from one for each worker.
+const MAX_IDLE: Duration = Duration::from_secs(10);
+
+/// How long a worker waits for a lock outside a handler's transaction. A heartbeat has to fit into this time, because it
+/// finds a frozen process only while that blocks this one.
+pub(crate) const LOCK_WAIT: Duration = Duration::from_secs(3);
+
+/// The time by which the server gives up a lock before the deadline passes.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// What a connection's transactions must override.
+#[derive(Debug, Default)]
+pub(crate) struct Profile {
+    /// The `SET LOCAL` statements that start each transaction.
+    pub(crate) overrides: String,
+    /// Whether handlers must run in READ COMMITTED, because the inbox is too old for the session's default.
+    pub(crate) read_committed: bool,
+}
+
+pub(crate) struct Connections {
+    pub(crate) driver: Box<dyn Driver>,
+    pub(crate) watchdog: Watchdog,
+    workers: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The consumer's own connections, of which the last was used most recently.
+    idle: VecDeque<(Box<dyn RawConnection>, Arc<Profile>, Instant)>,
+    /// The profile of all connections from the application's pool. It is detected again after any failure.
+    pool_profile: Option<Arc<Profile>>,
+    /// The pool tests a connection that it takes back, which must not delay a worker.
+    releases: JoinSet<()>,
+}
+
+impl Connections {
+    pub(crate) fn new(driver: Box<dyn Driver>, workers: usize, health: Health) -> Self {
+        Self { driver, watchdog: Watchdog::new(REQUEST_TIMEOUT, health), workers, state: Mutex::default() }
+    }
+
+    /// How long a claim may wait for a concurrent copy of its message.
+    pub(crate) fn claim_wait(&self) -> Duration {
+        self.watchdog.deadline.saturating_sub(GRACE).max(LOCK_WAIT)
+    }
+
+    /// Returns a connection, with its profile if that is known.
+    pub(crate) async fn lend(&self) -> Result<(Box<dyn RawConnection>, Option<Arc<Profile>>), BoxError> {
+        let reusable = std::iter::from_fn(|| self.state().idle.pop_back()).find(|(raw, ..)| !raw.is_broken());
+        if let Some((raw, profile, _)) = reusable {
+            return Ok((raw, Some(profile)));
+        }
+        match Panic::catch("the code that connects", self.driver.database()).await? {
+            Ok(raw) => Ok((raw, self.state().pool_profile.clone())),
+            Err(error) => {
+                if error.is::<Unanswered>() {
+                    self.discard_idle();
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Takes back a connection that works.
+    pub(crate) fn release(&self, raw: Box<dyn RawConnection>, profile: Arc<Profile>) {
+        let mut state = self.state();
+        if self.driver.pool().is_none() {
+            state.idle.push_back((raw, profile, Instant::now()));
+            if state.idle.len() > self.workers && state.idle[0].2.elapsed() > MAX_IDLE {
+                state.idle.pop_front();
+            }
+            return;
+        }
+        state.pool_profile = Some(profile);
+        let limit = self.watchdog.deadline;
+        // A connection that does not answer in time is closed.
+        state.releases.spawn(async move { timeout(limit, raw.release()).await.unwrap_or_default() });
+        while state.releases.try_join_next().is_some() {}
+    }
+
+    /// Notes that a connection was closed instead of released.
+    pub(crate) fn on_discarded(&self) {
+        self.state().pool_profile = None;
+    }
+
+    /// Closes the idle connections after one has gone silent or led to a standby. They probably share its fate, and each
+    /// would take a deadline to find out.
+    pub(crate) fn discard_idle(&self) {
+        self.state().idle.clear();
+        if let Some(pool) = self.driver.pool() {
+            pool.discard_idle();
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides what the watchdog does about a wait for the database. It performs no I/O and reads no clock.
+//!
+//! The libraries of all languages are tested against the same cases, in `tests/watchdog.json`.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+/// The time that a loop with unacknowledged messages gets for trying a new connection.
+const LAST_CHANCE: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Phase {
+    /// The library waits for a connection, or for the first answer on it.
+    Starting,
+    /// It waits for a later statement, or for a rollback.
+    Library,
+    /// A commit may have been sent.
+    Commit,
+    Handler,
+    /// The watchdog has ended the wait, but the task has not noticed.
+    Aborted,
+    /// The transaction is the watchdog's own.
+    Heartbeat,
+}
+
+/// What a heartbeat has seen of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Seen {
+    Working,
+    /// It waits for a synchronous standby.
+    Committing,
+    Idle,
+    Transferring,
+    Gone,
+    Unknown,
+}
+
+/// Whether a handler is waiting for the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Waiting {
+    Yes,
+    No,
+    Unknown,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Verdict {
+    Wait,
+    Unready,
+    Abort,
+}
+
+/// A handler or a commit is aborted only if the server has shown that no answer will come.
+///
+/// `late` means that the connection has shown no sign of life for the whole deadline, and `seen` has the observations
+/// since the last sign. `traffic` is whether the driver would show bytes that move during a statement. `answered` is
+/// whether the database has recently answered other transactions of the loop.
+pub(crate) fn judge(
+    phase: Phase,
+    late: bool,
+    seen: &[Seen],
+    waiting: Waiting,
+    traffic: bool,
+    answered: bool,
+) -> Verdict {
+    let is_dead = |seen| matches!(seen, Seen::Idle | Seen::Gone) || (traffic && seen == Seen::Transferring);
+    match (phase, waiting, seen.last()) {
+        _ if !late => Verdict::Wait,
+        (Phase::Heartbeat, ..) => Verdict::Abort,
+        (Phase::Handler, Waiting::Unknown, _) if confirms(seen, |seen| seen == Seen::Gone) => Verdict::Abort,
+        (Phase::Handler, Waiting::No | Waiting::Unknown, _) => Verdict::Wait,
+        // The server would keep a committing session, and the next attempt would open another.
+        (Phase::Aborted, ..) | (.., Some(Seen::Committing)) => Verdict::Unready,
+        (.., Some(Seen::Working)) => Verdict::Wait,
+        (Phase::Starting | Phase::Library, ..) => Verdict::Abort,
+        _ if confirms(seen, is_dead) => Verdict::Abort,
+        _ if answered => Verdict::Wait,
+        _ => Verdict::Unready,
+    }
+}
+
+/// One heartbeat is not enough, because the answer may have been on its way just then.
+fn confirms(seen: &[Seen], is_evidence: impl Fn(Seen) -> bool) -> bool {
+    matches!(*seen, [.., earlier, last] if is_evidence(earlier) && is_evidence(last))
+}
+
+/// Whether a loop that has been unable to work for so long gives up its subscription.
+///
+/// If an outage affects all processes, those that hold no messages leave first. RabbitMQ would otherwise pass the
+/// messages on to them, which uses up a delivery.
+pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool) -> bool {
+    unable >= deadline + if holds { LAST_CHANCE } else { Duration::ZERO }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::Value;
+
+    use super::*;
+
+    fn cases(list: &str) -> Vec<Value> {
+        let table = serde_json::from_str(include_str!("../../../tests/watchdog.json")).unwrap();
+        field(&table, list).unwrap()
+    }
+
+    fn field<T: DeserializeOwned>(case: &Value, name: &str) -> Option<T> {
+        serde_json::from_value(case[name].clone()).unwrap()
+    }
+
+    #[test]
+    fn every_wait_has_its_verdict() {
+        for case in cases("judge") {
+            let (late, seen): (_, Vec<_>) = (case["late"] == true, field(&case, "seen").unwrap());
+            let waiting = field(&case, "waiting").unwrap_or(Waiting::Yes);
+            for phase in field::<Vec<_>>(&case, "phases").unwrap() {
+                let verdict =
+                    judge(phase, late, &seen, waiting, case["traffic"] != false, case["answered"] == true);
+                assert_eq!(Some(verdict), field(&case, "expect"), "{} ({phase:?})", case["name"]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_loop_resigns_in_time() {
+        for case in cases("resign") {
+            let unable = Duration::from_secs(field(&case, "unable_s").unwrap());
+            let resigns = must_resign(unable, Duration::from_secs(35), case["holds"] == true);
+            assert_eq!(case["expect"], resigns, "{}", case["name"]);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! The consumer's transactions. The watchdog sees each wait in them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::connections::Connections;
+use super::judge::{Phase, Waiting};
+use super::patrol::Watched;
+use crate::consumer::database::driver::{Answer, Ending, RawTransaction, Row};
+use crate::consumer::errors::{
+    BoxError, UNDEFINED_FUNCTION, Unanswered, is_disconnect, is_invalid, is_locked, is_timeout, sqlstate,
+};
+use crate::consumer::event::Event;
+use crate::consumer::handle_error::HandleError;
+use crate::inbox::Parameters;
+
+/// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
+/// consumer's transaction, so they also reveal that a handler has replaced it.
+pub(crate) const GUARD: &str = "declare postrider_guard cursor with hold
+    for select current_setting('postrider: a handler must not commit'); savepoint postrider_guard";
+
+const GIVEN_UP: &str =
+    "sqlx has rolled the transaction back, because a nested `begin` failed or was cancelled";
+
+/// What has become of the consumer's transaction when a handler fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Open,
+    /// The handler has committed or rolled back.
+    Ended,
+    /// The driver has rolled back, or is about to. `Loan::verify` finds out which.
+    GivenUp,
+    Lost,
+}
+
+/// What the transactions of a loan have done to its connection.
+pub(crate) struct Usage<'a> {
+    pub(crate) connections: &'a Connections,
+    pub(crate) watch: Watched<'a>,
+    /// A transaction has begun, and the server has not confirmed its end.
+    is_open: AtomicBool,
+    /// A statement has failed for a reason that can lie in the session, so a new one may do better.
+    is_suspect: AtomicBool,
+}
+
+impl<'a> Usage<'a> {
+    pub(crate) fn new(connections: &'a Connections, watch: Watched<'a>) -> Self {
+        Self { connections, watch, is_open: AtomicBool::new(false), is_suspect: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_reusable(&self) -> bool {
+        !self.is_open() && !self.is_suspect.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn wait<T>(&self, phase: Phase, answer: Answer<'_, T>) -> Result<T, BoxError> {
+        self.watch.wait(phase, answer).await.inspect(|_| self.watch.note_answer())
+    }
+}
+
+/// If a transaction is dropped without being ended, its connection is closed at the end of the loan.
+pub(crate) struct Transaction<'a> {
+    raw: Box<dyn RawTransaction + 'a>,
+    usage: &'a Usage<'a>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(raw: Box<dyn RawTransaction + 'a>, usage: &'a Usage<'a>) -> Self {
+        Self { raw, usage }
+    }
+
+    pub(crate) async fn query(
+        &mut self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Option<Row>, BoxError> {
+        self.usage.wait(Phase::Library, self.raw.query(statement, parameters)).await
+    }
+
+    pub(crate) async fn query_one(
+        &mut self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Row, BoxError> {
+        Ok(self.query(statement, parameters).await?.ok_or("the inbox has returned no row")?)
+    }
+
+    /// Runs statements without parameters, and returns the first value.
+    pub(crate) async fn execute(&mut self, statements: &str) -> Result<Option<String>, BoxError> {
+        self.usage.wait(Phase::Library, self.raw.execute(statements)).await
+    }
+
+    /// Tells the heartbeats which of the server's processes has made the claim.
+    pub(crate) fn set_backend(&self, backend: i32) {
+        self.usage.watch.set_backend(backend);
+    }
+
+    /// Returns the handler's result, unless the watchdog aborts it.
+    pub(crate) async fn handle(&mut self, event: &Event) -> Result<Result<(), HandleError>, Unanswered> {
+        let watch = &self.usage.watch;
+        // A ping is outstanding on a silent connection, even if the handler is busy elsewhere.
+        let waiting = if self.raw.pings() { Waiting::Yes } else { Waiting::Unknown };
+        let on_answer = || watch.note_answer();
+        let result = watch.run(Phase::Handler, waiting, self.raw.handle(event, &on_answer)).await?;
+        Ok(if result.is_ok() && self.raw.is_given_up() {
+            Err(HandleError::transient(GIVEN_UP))
+        } else {
+            result
+        })
+    }
+
+    pub(crate) async fn commit(self) -> Result<(), BoxError> {
+        self.end(Ending::Commit).await
+    }
+
+    pub(crate) async fn roll_back(self) -> Result<(), BoxError> {
+        self.end(Ending::Rollback).await
+    }
+
+    /// Rolls back after one of the library's statements has failed, and returns that error.
+    pub(crate) async fn fail(self, error: BoxError) -> BoxError {
+        let is_about_others = is_locked(&*error) || is_timeout(&*error);
+        if !(is_invalid(&*error) || is_about_others || sqlstate(&*error) == UNDEFINED_FUNCTION) {
+            self.usage.is_suspect.store(true, Ordering::Relaxed);
+        }
+        if !is_disconnect(&*error) {
+            self.abort().await;
+        }
+        error
+    }
+
+    /// Rolls back. If that fails, the connection is closed, which also ends the transaction.
+    pub(crate) async fn abort(self) {
+        let _ = self.roll_back().await;
+    }
+
+    /// Commits a handler's transaction.
+    pub(crate) async fn commit_guarded(mut self) -> Result<(), (BoxError, State)> {
+        let Err(error) = self.send_end(Some("close postrider_guard"), Ending::Commit).await else {
+            self.dismiss();
+            return Ok(());
+        };
+        let state = if matches!(sqlstate(&*error), "34000" | "25P02") {
+            // The cursor is missing, or the transaction has failed, so the commit was not reached.
+            self.roll_back_guarded().await
+        } else if is_disconnect(&*error) {
+            State::Lost
+        } else {
+            self.abort().await;
+            State::Open
+        };
+        Err((error, state))
+    }
+
+    /// Rolls back a handler's transaction, and returns the state in which the handler left it.
+    pub(crate) async fn roll_back_guarded(mut self) -> State {
+        if self.raw.is_given_up() {
+            return State::GivenUp;
+        }
+        match self.send_end(Some("rollback to savepoint postrider_guard"), Ending::Rollback).await {
+            Ok(()) => {
+                self.dismiss();
+                State::Open
+            }
+            Err(error) if matches!(sqlstate(&*error), "25P01" | "3B001") => {
+                self.abort().await;
+                State::Ended
+            }
+            Err(_) => State::Lost,
+        }
+    }
+
+    async fn end(mut self, ending: Ending) -> Result<(), BoxError> {
+        self.send_end(None, ending).await?;
+        self.dismiss();
+        Ok(())
+    }
+
+    async fn send_end(&mut self, check: Option<&str>, ending: Ending) -> Result<(), BoxError> {
+        let phase = match ending {
+            Ending::Commit => Phase::Commit,
+            Ending::Rollback => Phase::Library,
+        };
+        self.usage.wait(phase, self.raw.end(check, ending)).await
+    }
+
+    fn dismiss(self) {
+        self.raw.dismiss();
+        self.usage.set_open(false);
+    }
+}
