@@ -58,6 +58,8 @@ impl HandleSqlx for Handler {
             "write outside" => {
                 drop(transaction.execute("select 1 / 0").await);
                 drop(transaction.begin().await);
+                // sqlx 0.9 reports the failure of its own rollback for the next statement.
+                drop(transaction.execute("select").await);
                 transaction.execute(RESERVE).await?;
             }
             "conflict" => {
