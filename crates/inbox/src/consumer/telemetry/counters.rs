@@ -97,7 +97,11 @@ impl ConsumerMetrics {
             deliveries_in_progress: AtomicU32::new(0),
             retries_in_progress: AtomicU32::new(0),
             in_progress_metric: gauge("postrider_inbox_in_progress", "Messages being handled now."),
-            connected: gauge("postrider_inbox_connected", "1 while the loop is ready, and otherwise 0."),
+            connected: gauge(
+                "postrider_inbox_connected",
+                "1 while consuming, and 0 while waiting for the broker or the database. Java and Rust also report 0 for \
+                 the reasons `parking` and `full`.",
+            ),
             handler_us: AtomicU64::new(0),
             handler_seconds: Histogram::register(
                 "postrider_inbox_handler_seconds",
