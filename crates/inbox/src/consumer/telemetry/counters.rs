@@ -99,8 +99,7 @@ impl ConsumerMetrics {
             in_progress_metric: gauge("postrider_inbox_in_progress", "Messages being handled now."),
             connected: gauge(
                 "postrider_inbox_connected",
-                "1 while consuming, and 0 while waiting for the broker or the database. Java and Rust also report 0 for \
-                 the reasons `parking` and `full`.",
+                "1 while consuming, 0 while waiting for the broker or the database.",
             ),
             handler_us: AtomicU64::new(0),
             handler_seconds: Histogram::register(
