@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{Error, InconsistentKeys};
-use rustls_pki_types::pem::{self, PemObject as _};
+use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{Purpose, Unusable, legacy};
@@ -35,13 +35,12 @@ pub(crate) fn read(certificate: &Path, key: &Path) -> Result<CertifiedKey, Unusa
 
 /// Reads all certificates in a file, which must contain at least one.
 pub(crate) fn certificates(purpose: Purpose, path: &Path) -> Result<Vec<CertificateDer<'static>>, Unusable> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    match read {
+    let text = crate::file::read(path).map_err(|error| Unusable::new(purpose, path, &error))?;
+    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(list) if list.is_empty() => {
             Err(Unusable::new(purpose, path, "it holds no certificate in PEM (-----BEGIN CERTIFICATE-----)"))
         }
         Ok(list) => Ok(list),
-        Err(pem::Error::Io(error)) => Err(Unusable::new(purpose, path, &error)),
         // The parser's message may quote a line, and the file might contain a private key.
         Err(_) => Err(Unusable::new(purpose, path, "it is not valid PEM")),
     }
@@ -49,7 +48,7 @@ pub(crate) fn certificates(purpose: Purpose, path: &Path) -> Result<Vec<Certific
 
 fn signing_key(path: &Path) -> Result<Arc<dyn SigningKey>, Unusable> {
     let unusable = |problem: &str| Unusable::new(Purpose::Key, path, problem);
-    let text = std::fs::read(path).map_err(|error| unusable(&error.to_string()))?;
+    let text = crate::file::read(path).map_err(|error| unusable(&error.to_string()))?;
     if ENCRYPTED.iter().any(|mark| text.windows(mark.len()).any(|part| part == mark.as_bytes())) {
         return Err(unusable(
             "the key is encrypted, and passphrases are not supported; decrypt it (openssl pkey -in KEY \

@@ -3,6 +3,7 @@
 //! Files are read again for every login, so rotated credentials take effect at the next connection. Errors
 //! and `Debug` output never contain a secret.
 
+mod file;
 mod identity;
 mod keepalive;
 mod legacy;
@@ -22,6 +23,7 @@ pub use tls::{Roots, Trust, client_config};
 /// This module is for use by Postrider's other crates. Its items can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::file::read_text;
     pub use crate::keepalive::Keepalive;
     pub use crate::unsupported::advice_for;
 }

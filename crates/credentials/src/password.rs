@@ -23,7 +23,7 @@ impl Password {
             Password::File(path) => path,
         };
         let text =
-            std::fs::read_to_string(path).map_err(|error| Unusable::new(Purpose::Password, path, &error))?;
+            crate::file::read_text(path).map_err(|error| Unusable::new(Purpose::Password, path, &error))?;
         let text = text.strip_prefix('\u{FEFF}').unwrap_or(&text);
         Ok(text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(text).to_owned())
     }

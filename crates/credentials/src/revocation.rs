@@ -13,9 +13,10 @@ use x509_parser::prelude::{CertificateRevocationList, ParsedExtension, X509Certi
 
 /// Reads all lists in a PEM file, which must contain at least one.
 pub(crate) fn read(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
-    let lists =
-        CertificateRevocationListDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let unreadable = || format!("{} is not a readable PEM revocation list", path.display());
+    let text =
+        crate::file::read_revocation_lists(path).map_err(|error| format!("{}: {error}", unreadable()))?;
+    let lists = CertificateRevocationListDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
     lists.ok().filter(|lists| !lists.is_empty()).ok_or_else(unreadable)
 }
 

@@ -22,7 +22,7 @@ pub(super) fn apply_service(
     let system = Path::new(env("PGSYSCONFDIR").as_deref().unwrap_or(SYSTEM_FOLDER)).join("pg_service.conf");
     let header = format!("[{service}]");
     for path in user.into_iter().chain([system]) {
-        let text = match std::fs::read_to_string(&path) {
+        let text = match crate::file::read_text(&path) {
             Ok(text) => text,
             Err(e) if e.kind() == ErrorKind::NotFound && explicit.as_ref() != Some(&path) => continue,
             Err(e) => return Err(invalid("service", format!("read {}: {e}", path.display()))),
@@ -61,7 +61,9 @@ pub(super) fn find_password(path: &Path, key: [&str; 4]) -> Option<String> {
         );
         return None;
     }
-    let text = std::fs::read(path).ok()?;
+    let text = crate::file::read(path)
+        .inspect_err(|error| tracing::warn!("ignoring the password file {}: {error}", path.display()))
+        .ok()?;
     String::from_utf8_lossy(&text).lines().filter(|line| !line.starts_with('#')).find_map(|mut line| {
         for wanted in key {
             let (field, rest) = split_field(line);

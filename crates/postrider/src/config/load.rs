@@ -162,7 +162,7 @@ fn read_set(setting: &str, values: &mut Values) -> Result<(), ConfigError> {
 
 /// Reads the configuration file into `values`, and returns its `[[route]]` sections.
 fn read_file(path: &Path, values: &mut Values) -> Result<Vec<route::RouteSection>, ConfigError> {
-    let text = std::fs::read_to_string(path)
+    let text = postrider_credentials::internal::read_text(path)
         .map_err(|error| ConfigError(format!("read the configuration file {}: {error}", path.display())))?;
     let line = |offset: usize| text[..offset].matches('\n').count() + 1;
     let origin = |offset: usize| Origin::File { path: path.to_owned(), line: line(offset) };

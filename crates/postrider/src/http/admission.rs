@@ -112,7 +112,7 @@ pub(super) fn load_token(path: &Path) -> io::Result<Secret> {
 
 /// Reads and trims the token, which must be valid in a header (RFC 6750, section 2.1).
 fn read_token(path: &Path) -> io::Result<Secret> {
-    let text = std::fs::read_to_string(path)?;
+    let text = postrider_credentials::internal::read_text(path)?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         let message =
