@@ -24,8 +24,11 @@ fn synonyms(role: Role) -> &'static str {
              subject routingkey"
         }
         Role::EventVersion => "eventversion schemaversion",
-        Role::Payload => "payload eventpayload eventdata body content data message value",
-        Role::Headers => "headers messageheaders metadata meta",
+        Role::Payload => {
+            "payload eventpayload messagepayload eventdata messagedata eventbody messagebody eventcontent messagecontent \
+             body content data message value"
+        }
+        Role::Headers => "headers messageheaders eventheaders metadata messagemetadata eventmetadata meta",
         Role::OccurredAt => {
             "occurredat occurredon eventtime createdat createdon created createddate createtime creationtime \
              insertedat timestamp"

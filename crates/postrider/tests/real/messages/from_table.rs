@@ -7,7 +7,7 @@ use testenv::process::{Account, WorkDir};
 use crate::support::{TestEnv, expect};
 
 /// Each table's name, columns, one row, and the expected routing key and aggregate id. The first column has a default.
-const TABLES: [(&str, &str, &str, &str, &str); 7] = [
+const TABLES: [(&str, &str, &str, &str, &str); 8] = [
     (
         r#""PrismaOutbox""#,
         r#"id text primary key default gen_random_uuid(), "aggregateType" text, "aggregateId" text, "eventType" text,
@@ -53,6 +53,13 @@ const TABLES: [(&str, &str, &str, &str, &str); 7] = [
          event_type varchar(255), event_version varchar(10), payload varchar(4000), created_date timestamptz",
         "'Order', '7', 'Placed', 'v1', BODY, TIME",
         "Order.Placed",
+        "7",
+    ),
+    (
+        "prefixed",
+        "id bigserial primary key, message_key text, message_type text, message_payload text, created_at timestamptz",
+        "'7', 'placed', BODY, TIME",
+        "prefixed.placed",
         "7",
     ),
     (
