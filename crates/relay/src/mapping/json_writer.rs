@@ -11,6 +11,7 @@ use crate::message::MappingError;
 use crate::outbox::{Cell, ColumnType};
 
 const INVALID_JSON: &str = "is not valid JSON, but its content type is JSON";
+const ROOM_AFTER_VALUE: usize = 16;
 
 /// A JSON object under construction.
 pub(super) struct JsonObject(Vec<u8>);
@@ -53,6 +54,8 @@ pub(super) fn write_cell(out: &mut Vec<u8>, cell: Cell<'_>, is_json: bool) -> Re
         out.extend_from_slice(b"null");
         return Ok(());
     };
+    // A buffer that ended with a large value would be copied in order to append the closing brace.
+    out.reserve(printed.len() + ROOM_AFTER_VALUE);
     match cell.kind {
         ColumnType::Bytes if is_json => out.extend_from_slice(json_of_bytes(cell)?.as_bytes()),
         ColumnType::Bytes => write_scalar(out, STANDARD.encode(&*cell.body(usize::MAX)?)),

@@ -30,22 +30,53 @@ pub(crate) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
 /// Encodes an Insert message.
 pub(crate) fn insert(outbox: u32, cells: &[Option<&[u8]>]) -> Frame {
     let texts = cells.iter().flatten().map(|text| text.len());
-    let mut out = BytesMut::with_capacity(8 + 5 * cells.len() + texts.sum::<usize>());
-    out.put_u8(b'I');
-    out.put_u32(outbox);
-    out.put_u8(b'N');
-    out.put_u16(count(cells.len()));
+    let mut message = Insert::new(outbox, cells.len(), texts.sum());
     for cell in cells {
-        match cell {
-            None => out.put_u8(b'n'),
-            Some(text) => {
-                out.put_u8(b't');
-                out.put_u32(u32::try_from(text.len()).expect("a PostgreSQL value is at most 1 GiB"));
-                out.put_slice(text);
-            }
-        }
+        message.push(|out| cell.inspect(|text| out.extend_from_slice(text)).is_some());
     }
-    Frame::Change(out.freeze())
+    message.finish()
+}
+
+/// An Insert message whose cells are written in place, which saves a copy of a large row.
+pub(crate) struct Insert {
+    out: Vec<u8>,
+    cells: usize,
+}
+
+impl Insert {
+    /// The message starts with its type, the table, the tuple's type and the number of cells.
+    const HEADER: usize = 8;
+
+    /// Reserves room for `cells` values with `bytes` in total.
+    pub(crate) fn new(outbox: u32, cells: usize, bytes: usize) -> Self {
+        let mut out = Vec::with_capacity(Self::HEADER + 5 * cells + bytes);
+        out.put_u8(b'I');
+        out.put_u32(outbox);
+        out.put_u8(b'N');
+        out.put_u16(0);
+        Self { out, cells: 0 }
+    }
+
+    /// Adds a cell. `write` appends its text, or returns false for NULL.
+    pub(crate) fn push(&mut self, write: impl FnOnce(&mut Vec<u8>) -> bool) {
+        let start = self.out.len();
+        self.out.put_u8(b't');
+        self.out.put_u32(0);
+        let text = self.out.len();
+        if write(&mut self.out) {
+            let length = u32::try_from(self.out.len() - text).expect("a PostgreSQL value is at most 1 GiB");
+            self.out[start + 1..text].copy_from_slice(&length.to_be_bytes());
+        } else {
+            self.out.truncate(start);
+            self.out.put_u8(b'n');
+        }
+        self.cells += 1;
+    }
+
+    pub(crate) fn finish(mut self) -> Frame {
+        self.out[Self::HEADER - 2..Self::HEADER].copy_from_slice(&count(self.cells).to_be_bytes());
+        Frame::Change(self.out.into())
+    }
 }
 
 fn count(columns: usize) -> u16 {

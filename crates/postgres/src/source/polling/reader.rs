@@ -17,6 +17,8 @@ use crate::source::polling::rounds::Horizon;
 /// The limits of a page. At most two pages are in memory: one being consumed and one read ahead.
 const PAGE_ROWS: u32 = 1000;
 const PAGE_BYTES: u32 = 2 << 20;
+/// A row of this size takes much longer to read than a login.
+const HUGE_ROW_BYTES: usize = 16 << 20;
 /// Long enough for one row of the maximum size. The rounds notice an unresponsive server much earlier.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The table number of `postrider.command`.
@@ -36,6 +38,25 @@ struct Layout {
     text: String,
     /// The indexes of generated columns, which a slot would not send.
     omitted: Vec<usize>,
+    /// The number of the other columns.
+    width: usize,
+}
+
+impl Layout {
+    /// Encodes the text form of a row as an Insert message.
+    fn insert(&self, table: u32, record: &[u8]) -> Frame {
+        let mut message = frames::Insert::new(table, self.width, record.len());
+        let (mut fields, mut index) = (Fields::of(record), 0);
+        while !fields.is_done {
+            if self.omitted.contains(&index) {
+                fields.read(&mut Vec::new());
+            } else {
+                message.push(|out| fields.read(out));
+            }
+            index += 1;
+        }
+        message.finish()
+    }
 }
 
 impl Reader {
@@ -67,7 +88,14 @@ impl Reader {
                 Err(error) => return Err(blame_own_tables(admin, error).await),
             };
             last = rows.last().map_or(safe, |row| row.get("seq"));
-            permit.send(self.encode(&rows)?);
+            let page = self.encode(&rows)?;
+            let is_huge = rows.iter().any(|row| row.raw_size_bytes() > HUGE_ROW_BYTES);
+            drop(rows);
+            // A connection never shrinks its read buffer. The old one is still good if another cannot be opened.
+            if is_huge && let Ok(lease) = self.lease.on_new_connection().await {
+                self.lease = lease;
+            }
+            permit.send(page);
         }
         // The rounds have ended, and their result says why.
         std::future::pending().await
@@ -75,7 +103,7 @@ impl Reader {
 
     fn encode(&mut self, rows: &[Row]) -> Result<Vec<Frame>, Error> {
         let mut page = Vec::with_capacity(3 * rows.len() + 1);
-        let (mut columns, mut buffer) = ("", Vec::new());
+        let mut columns = "";
         for row in rows {
             let commit_lsn = Lsn(row.get::<_, i64>("seq").cast_unsigned());
             let table = row.get::<_, i32>("outbox").cast_unsigned();
@@ -87,10 +115,7 @@ impl Reader {
             if self.layouts.get(&table).is_none_or(|layout| layout.text != columns) {
                 page.push(self.describe(table, columns)?);
             }
-            let mut cells = row_fields(row.get("cells"), &mut buffer);
-            let (omitted, mut indexes) = (&self.layouts[&table].omitted, 0..);
-            cells.retain(|_| indexes.next().is_some_and(|index| !omitted.contains(&index)));
-            page.push(frames::insert(table, &cells));
+            page.push(self.layouts[&table].insert(table, row.get("cells")));
             page.push(Frame::Commit { commit_lsn, end_lsn: Lsn(commit_lsn.0 + 1) });
         }
         Ok(page)
@@ -118,42 +143,56 @@ impl Reader {
                 }
             }
         }
-        self.layouts.insert(table, Layout { text: columns.to_owned(), omitted });
+        self.layouts.insert(table, Layout { text: columns.to_owned(), omitted, width: types.len() });
         Ok(frames::relation(table, &names, &types))
     }
 }
 
-/// Parses the text form of a row (PostgreSQL manual, "Composite Type Input and Output Syntax").
-///
-/// Splits `(a,"b ""c""",)` into its fields. An empty field without quotes is NULL. `buffer` receives the unescaped
-/// bytes, and can be reused for the next row.
+/// Parses the text form of a row, such as `(a,"b ""c""",)` (PostgreSQL manual, "Composite Type Input and Output Syntax").
+struct Fields<'a> {
+    rest: &'a [u8],
+    /// The last field has been read.
+    is_done: bool,
+}
+
+impl<'a> Fields<'a> {
+    fn of(record: &'a [u8]) -> Self {
+        Self { rest: record.get(1..record.len().saturating_sub(1)).unwrap_or_default(), is_done: false }
+    }
+
+    /// Appends the unescaped bytes of the next field to `out`. Returns false for NULL, which is an empty field without quotes.
+    fn read(&mut self, out: &mut Vec<u8>) -> bool {
+        let (start, mut in_quotes, mut was_quoted) = (out.len(), false, false);
+        loop {
+            let is_special = |&byte: &u8| byte == b'"' || byte == b'\\' || (byte == b',' && !in_quotes);
+            let (plain, tail) =
+                self.rest.split_at(self.rest.iter().position(is_special).unwrap_or(self.rest.len()));
+            out.extend_from_slice(plain);
+            self.rest = match (tail, in_quotes) {
+                ([b'\\', byte, tail @ ..], _) | ([b'"', byte @ b'"', tail @ ..], true) => {
+                    out.push(*byte);
+                    tail
+                }
+                ([b'"', tail @ ..], _) => {
+                    (in_quotes, was_quoted) = (!in_quotes, true);
+                    tail
+                }
+                _ => {
+                    let next = tail.strip_prefix(b",");
+                    (self.rest, self.is_done) = (next.unwrap_or_default(), next.is_none());
+                    return was_quoted || out.len() > start;
+                }
+            };
+        }
+    }
+}
+
+/// Splits the text form of a row into its fields. `buffer` receives their bytes.
 fn row_fields<'a>(record: &[u8], buffer: &'a mut Vec<u8>) -> Vec<Option<&'a [u8]>> {
-    let mut rest = record.get(1..record.len().saturating_sub(1)).unwrap_or_default();
-    buffer.clear();
-    buffer.reserve(rest.len());
-    let mut ranges = Vec::with_capacity(16);
-    let (mut start, mut in_quotes, mut was_quoted) = (0, false, false);
-    loop {
-        let special =
-            rest.iter().position(|&byte| byte == b'"' || byte == b'\\' || (byte == b',' && !in_quotes));
-        let (plain, tail) = rest.split_at(special.unwrap_or(rest.len()));
-        buffer.extend_from_slice(plain);
-        rest = match (tail, in_quotes) {
-            ([b'\\', byte, tail @ ..], _) | ([b'"', byte @ b'"', tail @ ..], true) => {
-                buffer.push(*byte);
-                tail
-            }
-            ([b'"', tail @ ..], _) => {
-                (in_quotes, was_quoted) = (!in_quotes, true);
-                tail
-            }
-            _ => {
-                ranges.push((was_quoted || buffer.len() > start).then_some(start..buffer.len()));
-                (start, was_quoted) = (buffer.len(), false);
-                let [b',', tail @ ..] = tail else { break };
-                tail
-            }
-        };
+    let (mut fields, mut ranges) = (Fields::of(record), Vec::new());
+    while !fields.is_done {
+        let start = buffer.len();
+        ranges.push(fields.read(buffer).then_some(start..buffer.len()));
     }
     ranges.into_iter().map(|range| range.map(|range| &buffer[range])).collect()
 }
