@@ -442,7 +442,8 @@ pub(super) struct CommitTimes {
 /// Returns the [`Evidence`] of table $1, preferring the column $2. A sequence with a cache does not count, because each
 /// session takes its own range of numbers. Neither does one with larger steps, from which an application allocates ids.
 ///
-/// A restore creates the indexes after it has loaded the rows, and a rewrite replaces the TOAST table.
+/// A restore creates the indexes after it has loaded the rows, and a rewrite replaces the TOAST table. `offset 0` keeps the
+/// planner from visiting every sequence of the database.
 const EVIDENCE: &str = "
 select case when current_setting('track_commit_timestamp')::boolean and not exists (
     select from (select c.oid union select relid from pg_partition_tree(c.oid)) t
@@ -458,14 +459,15 @@ from pg_class c left join lateral (
   from pg_attribute a where a.attrelid = c.oid and a.attname = $2 and a.atttypid = 20
   union all
   select a.attname, s.seqrelid, a.attnum, s.seqcache = 1 and s.seqincrement = 1 and not s.seqcycle
-  from pg_attribute a, pg_sequence s
-  where a.attrelid = c.oid and a.atttypid in (20, 21, 23)
-    and s.seqrelid in (
-      select d.refobjid from pg_attrdef f join pg_depend d on d.classid = 'pg_attrdef'::regclass and d.objid = f.oid
-      where f.adrelid = c.oid and f.adnum = a.attnum
+  from pg_attribute a, lateral (
+      select d.refobjid from pg_depend d where d.classid = 'pg_attrdef'::regclass
+        and d.objid = (select f.oid from pg_attrdef f where f.adrelid = c.oid and f.adnum = a.attnum)
       union all
       select d.objid from pg_depend d
-      where d.refclassid = 'pg_class'::regclass and d.refobjid = c.oid and d.refobjsubid = a.attnum and d.deptype = 'i')
+      where d.refclassid = 'pg_class'::regclass and d.refobjid = c.oid and d.refobjsubid = a.attnum and d.deptype = 'i'
+      offset 0) used (id),
+    lateral (select * from pg_sequence where seqrelid = used.id offset 0) s
+  where a.attrelid = c.oid and a.atttypid in (20, 21, 23)
   order by rises desc, attnum limit 1) serial on true
 where c.oid = $1::text::oid";
 
