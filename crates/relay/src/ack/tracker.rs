@@ -91,6 +91,8 @@ pub(crate) struct AckTracker {
     open: Option<OpenTransaction>,
     incomplete: BTreeMap<Serial, Incomplete>,
     watermark: Option<Watermark>,
+    /// Every transaction that committed below this position has been read, or was acknowledged by an earlier session.
+    read: Lsn,
     next: Serial,
     /// The number of events completed in this session, and how many of them are at or below the watermark.
     completed: u64,
@@ -131,6 +133,7 @@ impl AckTracker {
         if open.commit_lsn != commit_lsn {
             return Err(ProtocolError::Mismatch { begun: open.commit_lsn, committed: commit_lsn });
         }
+        self.read = self.read.max(end_lsn);
         self.incomplete.insert(open.serial, Incomplete { acks: open.acks, end_lsn });
         self.remove_if_complete(open.serial);
         Ok(())
@@ -152,9 +155,24 @@ impl AckTracker {
     /// Advances the watermark to `wal_end`, up to which the server has sent everything, if nothing is
     /// outstanding.
     pub(crate) fn keepalive(&mut self, wal_end: Lsn) {
-        if self.open.is_none() && self.incomplete.is_empty() {
+        if self.open.is_some() {
+            return;
+        }
+        self.read = self.read.max(wal_end);
+        if self.incomplete.is_empty() {
             self.advance(wal_end);
         }
+    }
+
+    /// The position up to which all transactions have been read.
+    pub(crate) fn read(&self) -> Lsn {
+        self.read
+    }
+
+    /// The number of [`PendingAck`]s that have not been completed.
+    pub(crate) fn pending(&self) -> u64 {
+        let committed = self.incomplete.values().map(|incomplete| &incomplete.acks);
+        committed.chain(self.open.as_ref().map(|open| &open.acks)).map(|acks| acks.pending).sum()
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -310,6 +328,9 @@ mod tests {
                 let unfinished = model.transactions.iter().filter(|(_, pending)| *pending > 0).count();
                 prop_assert!(tracker.incomplete.len() <= unfinished, "completed transactions were not merged");
                 prop_assert_eq!(tracker.has_pending(), unfinished > 0);
+                let pending: usize = model.transactions.iter().map(|(_, pending)| pending).sum();
+                prop_assert_eq!(tracker.pending(), pending as u64);
+                prop_assert!(tracker.read() >= model.watermark() && tracker.open().is_none_or(|open| tracker.read() < open));
             }
         }
     }

@@ -2,12 +2,24 @@
 
 use std::time::Duration;
 
+use super::Scheduler;
 use super::event::{AckTarget, OutstandingEvent};
 use crate::context::{Context, EventSummary, Outcome, OutcomeKind, StuckEvent, TracedEvent};
 use crate::message::{AGGREGATE_ID, AGGREGATE_TYPE, AggregateKey, HeaderValue, Reason, TRACEPARENT};
 
 /// Bounds the memory of a queued span. The W3C recommends propagating at least this much of a trace state.
 const TRACE_TEXT_MAX: usize = 512;
+
+impl Scheduler {
+    /// For each event here that holds the slot back, the id of its outbox row, if that is known.
+    pub(crate) fn unacknowledged_ids(&self) -> impl Iterator<Item = Option<&str>> {
+        let events = self.windows.events().chain(self.aggregates.queued()).map(|(_, event)| event);
+        events.filter(|event| matches!(event.target, AckTarget::Slot(_))).map(|event| {
+            let [message_id, outbox_id] = event.identity(None).ids;
+            outbox_id.or(message_id)
+        })
+    }
+}
 
 impl OutstandingEvent {
     /// Records an outcome for the observers that have asked for it.

@@ -6,6 +6,7 @@ use super::Relay;
 use crate::ack::Watermark;
 use crate::context::{Context, Counters, HoldCause, Now, StuckEvent, TracedEvent};
 use crate::message::{AggregateKey, Message, Reason};
+use crate::pgoutput::Lsn;
 use crate::publish::Broker;
 use crate::quarantine::waiting::WaitingStats;
 
@@ -115,6 +116,17 @@ impl Relay {
     /// The oldest failing event of each of a few routes, oldest first.
     pub fn stuck_events(&self, now: Now) -> Vec<&StuckEvent> {
         self.cx.telemetry.stuck.list(now.mono, self.cx.settings.backoff.max)
+    }
+
+    /// A position, and ids such that every other event that was committed below the position is complete. Returns `None`
+    /// if there are more than `max` outstanding events, or if they cannot all be named.
+    pub fn outstanding_ids(&self, max: usize) -> Option<(Lsn, Vec<&str>)> {
+        if self.cx.buffer.events > max || self.mapper.is_backfill() {
+            return None;
+        }
+        let ids = self.scheduler.unacknowledged_ids().collect::<Option<Vec<_>>>()?;
+        // An event that is on its way into the quarantine table is outstanding too, but the scheduler no longer has it.
+        (ids.len() as u64 == self.cx.acks.pending()).then(|| (self.cx.acks.read(), ids))
     }
 
     /// The numbers of spilled and scheduled events.
