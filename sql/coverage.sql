@@ -33,6 +33,8 @@
 --   relations   the observation
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
+--   added       the tables that init has added and no relay has had in its configuration yet, each with a hash of its
+--               mapping. The binary maintains this key, and the relay with the slot then reads those tables too.
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
 --   cause       "slot_replaced", "publication_changed", "table_replaced", "table_added", "partition_attached",
@@ -126,9 +128,10 @@ begin
                 select e.key::oid from jsonb_each(recorded) e
                 where e.value ->> 'table' = t.name and e.value ->> 'root' = e.key limit 1)) as root, t.name
             from unnest(tables) t (name) left join lateral (
-                select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                where n.nspname = (parse_ident(t.name))[1]::name and c.relname = (parse_ident(t.name))[2]::name
-                    and c.relkind in ('r', 'p') limit 1) named on true
+                -- A join could visit every tenant's table of this name.
+                select c.oid from pg_class c
+                where c.relnamespace = (select oid from pg_namespace where nspname = (parse_ident(t.name))[1]::name)
+                    and c.relname = (parse_ident(t.name))[2]::name and c.relkind in ('r', 'p') limit 1) named on true
             order by 1, named.oid nulls last),
         -- An outbox table can itself be a partition, and be published through an ancestor.
         ancestors (root, relation, depth, links) as (
@@ -554,13 +557,14 @@ $$;
 -- Checks the coverage of a slot's outbox tables, by default the recorded ones. The modes are:
 --   'read'    changes nothing;
 --   'record'  stores the result, and leaves recorded tables that are not in the list as they are;
---   'stream'  also removes those tables. Only the session that holds the slot knows which tables are being read.
+--   'stream'  also removes those tables. Only the session that holds the slot knows which tables are being read. With
+--             polling, a table is read for as long as it has its trigger, so it stays while its coverage is proven.
 -- Returns null if the slot is not recorded, and otherwise an object with:
 --   source     "wal" or "polling"
 --   recorded   whether there was a record to compare with, or is one now
 --   changed    whether a check in another mode would store anything
 --   gaps       the stored gaps and the new ones, each with the relation's current "name"
---   former     as in the record
+--   former, added  as in the record
 --   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
 --   children   the names of inheritance children that are not outbox tables
 --   other_exclusions  if the publication's EXCEPT list has an outbox table, the names of the other tables in that list
@@ -574,6 +578,9 @@ declare
     recorded jsonb;
     observed jsonb;
     updated jsonb;
+    has_general_gap boolean;
+    unlisted text[];
+    still_captured jsonb := '{}';
     former jsonb := '[]';
     gaps jsonb;
     new_gaps jsonb := '[]';
@@ -603,8 +610,22 @@ begin
     end if;
     tables := coalesce(tables, array(select distinct value ->> 'table' from jsonb_each(recorded)));
     observed := postrider.observe_source(slot_name, relay.publication, tables, recorded);
-    updated := observed;
-    if observed is distinct from recorded or observed @? '$.*.problem' then
+    -- A recovery copies only the listed tables. One that is read without being listed must get a gap of its own.
+    has_general_gap := gaps @? '$[*] ? (!exists(@.relation))';
+    if relay.source = 'polling' and not has_general_gap then
+        unlisted := array(select distinct value ->> 'table' from jsonb_each(recorded)
+            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root'));
+    end if;
+    if unlisted <> '{}' then
+        with compared as materialized (
+            select key, value, observed ? key or value ? 'problem' or case when value is distinct from recorded -> key
+                then postrider.gap_cause(key::oid, value, recorded) end is not null as is_unproven
+            from jsonb_each(postrider.observe_source(slot_name, null, unlisted, recorded)))
+        select coalesce(jsonb_object_agg(key, value), '{}') into still_captured from compared
+        where value -> 'root' not in (select value -> 'root' from compared where is_unproven);
+    end if;
+    updated := still_captured || observed;
+    if updated is distinct from recorded or observed @? '$.*.problem' then
         -- The checkpoint only advances after a successful check, so coverage is proven up to it.
         with compared as materialized (
             select key, value, postrider.gap_cause(key::oid, value, coalesce(recorded, observed)) as cause
@@ -614,7 +635,15 @@ begin
         into new_gaps from compared where cause is not null;
         if mode <> 'stream' then
             select coalesce(jsonb_object_agg(key, value), '{}') || observed into updated from jsonb_each(recorded)
-            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
+            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root') and not (has_general_gap
+                and (relay.source = 'polling' or relay.coverage -> 'added' ? (value ->> 'table')) is true);
+        end if;
+        -- The relay with the lease finds a renamed table through its recorded name, so only that relay may change the name.
+        if mode = 'record' and relay.source = 'polling' then
+            select updated || coalesce(jsonb_object_agg(key, value || jsonb_build_object('table', root -> 'table')), '{}')
+            into updated from jsonb_each(observed), jsonb_extract_path(recorded, value ->> 'root') root
+            where case when root -> 'root' = value -> 'root' and root ->> 'table' <> all (tables)
+                then postrider.polling_status(slot_name) -> 'leased' = 'true' end;
         end if;
         -- The slot may still hold events of a table or partition that has left the outbox.
         if relay.source = 'wal' then
@@ -625,8 +654,8 @@ begin
         into departed from jsonb_each(recorded)
         where not updated ? key or (value ->> 'root' = key and updated -> key ->> 'root' <> key);
         if departed <> '[]' then
-            new_gaps := new_gaps
-                || postrider.departed_gaps(slot_name, relay.publication, tables, recorded, updated, relay.checkpoint);
+            new_gaps := new_gaps || postrider.departed_gaps(slot_name, relay.publication,
+                tables || array(select value ->> 'table' from jsonb_each(still_captured)), recorded, updated, relay.checkpoint);
         end if;
         if relay.source = 'polling' then
             -- Changing a trigger waits for the table's writers. They may have higher IDs than this transaction.
@@ -660,7 +689,8 @@ begin
         end if;
         perform postrider.store_gaps(slot_name, gaps || new_gaps);
         update postrider.relay
-        set coverage = jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former)
+        set coverage = coalesce(coverage, '{}')
+            || jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former)
         where slot = slot_name;
         gaps := postrider.recorded_gaps(slot_name);
     else
@@ -669,8 +699,10 @@ begin
     return jsonb_build_object(
         'source', relay.source,
         'recorded', recorded is not null or mode <> 'read',
-        'changed', mode = 'read' and (observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'),
+        'changed', mode = 'read'
+            and (still_captured || observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'),
         'former', former,
+        'added', coalesce(relay.coverage -> 'added', '{}'),
         'gaps', (select coalesce(jsonb_agg(g || jsonb_build_object('name',
                 (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid))), '[]')
             from jsonb_array_elements(gaps) g),

@@ -81,7 +81,7 @@ pub mod internal {
     pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};
     pub use crate::operator::deferred;
     pub use crate::operator::events::{EventFilter, OutboxRow};
-    pub use crate::operator::find::{FoundEvents, FoundRow, RowProof, Skipped};
+    pub use crate::operator::find::{FoundEvents, FoundRow, Outstanding, RowProof, Skipped};
     pub use crate::operator::replay::control::ReplaySupport;
     pub use crate::operator::replay::{ReplayTo, RowLocation};
     pub use crate::operator::requests::Withdrawal;

@@ -1,5 +1,6 @@
 //! Checks that the server, publication and slot are safe to stream from, at startup and while the relay runs.
 
+pub mod added_tables;
 pub(crate) mod checks;
 pub(crate) mod cloud;
 pub(crate) mod compat;
@@ -14,6 +15,7 @@ pub(crate) mod run;
 pub(crate) mod schema_level;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
+mod unread_slots;
 pub(crate) mod untrusted_code;
 
 pub(crate) use coverage::{coverage, record_slot_gap};
@@ -24,11 +26,12 @@ pub use recorded_relays::{Intent, check_configuration};
 pub use restore::{has_moved_since, is_restored, record_polled_timeline, repair_earlier_restore};
 pub use run::{check, check_polling, inspect};
 pub(crate) use run::{inspect_catalog, record_checkpoint, record_coverage, record_slot};
-pub use schema_level::require_current_schema;
-pub use source_kind::{confirmed, has_polling_triggers, require_source, source, source_end};
+pub use schema_level::{require_current_schema, require_set_up};
+pub use source_kind::{confirmed, has_polling_triggers, require_source, source, source_end, source_identity};
 pub(crate) use source_kind::{
     end_of, has_own_table, has_polling_schema, position, require_direct_connection, source_for, wal_end,
 };
 pub use standbys::standbys;
+pub use unread_slots::unread_slots;
 pub(crate) use untrusted_code::require_trusted_code;
 pub use untrusted_code::untrusted_code;

@@ -177,6 +177,9 @@ pub(crate) struct Init {
     /// Create tables and columns although another publication will send them to its subscribers
     #[arg(long)]
     pub(crate) subscribers_ready: bool,
+    /// List every table, function and grant instead of a summary
+    #[arg(long)]
+    pub(crate) verbose: bool,
     #[command(flatten)]
     pub(crate) creation: SlotCreation,
     #[command(flatten)]

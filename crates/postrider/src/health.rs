@@ -9,6 +9,7 @@ mod rate;
 #[cfg(test)]
 pub(crate) mod sample;
 mod source;
+mod unacknowledged;
 mod undelivered;
 mod waiting;
 
@@ -27,7 +28,8 @@ pub(crate) use crate::health::limiting::LimitingAggregate;
 pub(crate) use crate::health::paused::Paused;
 use crate::health::rate::Rate;
 pub(crate) use crate::health::source::{Pending, Source};
-pub(crate) use crate::health::undelivered::{DeliveryState, Undelivered};
+pub(crate) use crate::health::unacknowledged::Unacknowledged;
+pub(crate) use crate::health::undelivered::{DeliveryState, Failing, Undelivered};
 pub(crate) use crate::health::waiting::{Scheduled, Spilled, Waiting};
 
 /// The state of the relay at one moment.
@@ -195,6 +197,7 @@ pub(crate) struct HealthState {
     limiting_aggregate: Mutex<Option<LimitingAggregate>>,
     paused: Mutex<Option<Paused>>,
     stuck: Mutex<Vec<Undelivered>>,
+    unacknowledged: Mutex<Option<Unacknowledged>>,
     waiting: Mutex<Option<Waiting>>,
     published: Mutex<Rate>,
     history: Mutex<History>,
@@ -216,6 +219,7 @@ impl HealthState {
             limiting_aggregate: Mutex::default(),
             paused: Mutex::default(),
             stuck: Mutex::default(),
+            unacknowledged: Mutex::default(),
             waiting: Mutex::default(),
             published: Mutex::default(),
             history: Mutex::default(),
@@ -290,6 +294,14 @@ impl HealthState {
     /// The events that keep failing, oldest first.
     pub(crate) fn stuck(&self) -> Vec<Undelivered> {
         self.stuck.lock().clone()
+    }
+
+    pub(crate) fn set_unacknowledged(&self, events: Option<Unacknowledged>) {
+        *self.unacknowledged.lock() = events;
+    }
+
+    pub(crate) fn unacknowledged(&self) -> Option<Unacknowledged> {
+        self.unacknowledged.lock().clone()
     }
 
     pub(crate) fn set_waiting(&self, waiting: Option<Waiting>) {

@@ -4,9 +4,11 @@
 //! connection, each statement outside [`SqlClient::begin`] therefore gets its own transaction, which applies the
 //! settings with `SET LOCAL` and creates the temporary functions that the statement uses.
 
+use std::pin::pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::TryStreamExt as _;
 use futures_util::future::join3;
 use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
@@ -55,6 +57,18 @@ impl SqlClient {
 
     pub(crate) async fn query_typed_one(&self, sql: &str, parameters: Parameters<'_>) -> Result<Row, Error> {
         self.run(sql, Box::pin(self.raw.query_typed_one(sql, parameters))).await
+    }
+
+    /// Passes each row to `visit` as it arrives, so that the result need not fit in memory.
+    pub(crate) async fn for_each_row(&self, sql: &str, mut visit: impl FnMut(Row)) -> Result<(), Error> {
+        let statement = async {
+            let mut rows = pin!(self.raw.query_typed_raw(sql, std::iter::empty::<Parameter<'_>>()).await?);
+            while let Some(row) = rows.try_next().await? {
+                visit(row);
+            }
+            Ok(())
+        };
+        self.run(sql, Box::pin(statement)).await
     }
 
     pub(crate) async fn execute_typed(&self, sql: &str, parameters: Parameters<'_>) -> Result<u64, Error> {

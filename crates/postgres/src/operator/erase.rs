@@ -5,6 +5,7 @@ mod rows;
 mod scope;
 mod timers;
 
+use serde::Serialize;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -30,6 +31,8 @@ pub use timers::SelectedTimers;
 
 const WHAT: &str = "erase the events";
 const LOCK_ATTEMPTS: u32 = 20;
+/// The most events of another relay that are named.
+const NAMED_ELSEWHERE_MAX: u32 = 20;
 
 /// The selected rows of the quarantine table.
 #[derive(Clone, Debug)]
@@ -42,6 +45,46 @@ pub struct StoredRows {
     pub undelivered_types: Vec<String>,
     /// The relays that have some of the rows, and whose tables are not recorded.
     pub unknown_relays: Vec<String>,
+}
+
+/// The matching events that a relay of other tables has stored. It may have read the configured tables in the past.
+#[derive(Clone, Debug, Serialize)]
+pub struct StoredElsewhere {
+    /// The relay's name.
+    pub relay: String,
+    /// The number of its rows that have not been erased.
+    pub rows: u64,
+    /// How many of them it may still send.
+    pub undelivered: u64,
+    /// The ids of the first few, beginning with the undelivered ones.
+    pub ids: Vec<String>,
+}
+
+/// Finds the matching rows that [`erase_stored`] leaves out.
+pub async fn stored_elsewhere(
+    admin: &Admin,
+    scope: &Scope,
+    filter: &EventFilter,
+) -> Result<Vec<StoredElsewhere>, Error> {
+    if scope.others.is_empty() {
+        return Ok(Vec::new());
+    }
+    let statement = format!(
+        "select q.slot, count(*) as rows, count(*) filter (where q.state not in {FINAL}) as undelivered,
+           (array_remove(array_agg(coalesce(q.outbox_id, q.message_id) order by q.state in {FINAL}, q.commit_lsn, q.index),
+             null))[:{NAMED_ELSEWHERE_MAX}] as ids
+         from postrider.quarantine q where not {IS_ERASED} and {} and q.slot = any ({}) group by q.slot order by q.slot",
+        filter.stored_condition(),
+        text_array(&scope.others)
+    );
+    let rows = query(admin, &statement, &[]).await.map_err(|error| with_operator_grants(admin, error))?;
+    let relay = |row: &Row| StoredElsewhere {
+        relay: row.get("slot"),
+        rows: row.get::<_, i64>("rows").cast_unsigned(),
+        undelivered: row.get::<_, i64>("undelivered").cast_unsigned(),
+        ids: row.get("ids"),
+    };
+    Ok(rows.iter().map(relay).collect())
 }
 
 /// Counts the rows that [`erase_stored`] would erase.

@@ -171,20 +171,20 @@ pub async fn outbox_rows_by_id(
     }
     let filter = EventFilter { ids, ..EventFilter::default() };
     let outboxes = searchable_outboxes(admin, target, columns, &filter).await?;
-    let rows = last_rows(admin, &outboxes, columns, &filter, u32::MAX, |_| "null".to_owned()).await?;
-    Ok(rows.into_iter().map(|(row, _)| row).collect())
+    last_rows(admin, &outboxes, columns, &filter, u32::MAX, |_| "null".to_owned(), |row, _| row).await
 }
 
-/// Reads the last `limit` matching rows in sending order. Each comes with the result of the query, which includes
-/// the select list `more`. Give those columns names, and read them by name.
-pub(crate) async fn last_rows(
+/// Reads the last `limit` matching rows in sending order, and passes one at a time to `keep`. Each comes with the result
+/// of the query, which includes the select list `more`. Give those columns names, and read them by name.
+pub(crate) async fn last_rows<T>(
     admin: &Admin,
     outboxes: &[Outbox],
     columns: &Columns,
     filter: &EventFilter,
     limit: u32,
     more: impl Fn(&Outbox) -> String,
-) -> Result<Vec<(OutboxRow, tokio_postgres::Row)>, Error> {
+    mut keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
+) -> Result<Vec<T>, Error> {
     let what = "look for the events";
     let table = |outbox: &Outbox| {
         format!(
@@ -209,8 +209,7 @@ pub(crate) async fn last_rows(
         outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
     );
     source::create_helper_functions(admin, what, &statement).await?;
-    let rows = admin.query_within(what, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-    let read = |row: tokio_postgres::Row| {
+    let read = |row: &tokio_postgres::Row| {
         let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>(1))?;
         let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
         let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
@@ -218,10 +217,15 @@ pub(crate) async fn last_rows(
             frames::relation(outbox.oid, &names, &types),
             frames::insert(outbox.oid, &row.get::<_, Vec<_>>(2)),
         ];
-        Some((OutboxRow { frames, id: row.get(3), time_us: row.get(4) }, row))
+        Some(OutboxRow { frames, id: row.get(3), time_us: row.get(4) })
     };
-    let rows = rows.map_err(|error| with_select_grants(admin, error, outboxes))?;
-    Ok(rows.into_iter().filter_map(read).collect())
+    let mut kept = Vec::new();
+    let query = admin.0.client.for_each_row(&statement, |result| {
+        kept.extend(read(&result).map(|row| keep(row, &result)));
+    });
+    let result = admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;
+    result.map_err(|error| with_select_grants(admin, error, outboxes))?;
+    Ok(kept)
 }
 
 /// Evaluates a time that an operator has typed, and returns it in RFC 3339 format. `ago_s` is subtracted from it.

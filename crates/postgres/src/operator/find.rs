@@ -3,8 +3,11 @@
 //! A row counts as passed under the rule by which it is marked as published ([`crate::prune::delivered`]), applied to one
 //! relay. The quarantine is read afterwards, so it has the row of every passed event that was not delivered.
 
+mod outstanding;
+
 use postrider_relay::{Columns, Role};
 
+pub use self::outstanding::Outstanding;
 use super::events::{EventFilter, OutboxRow, last_rows, searchable_outboxes, unix_us};
 use super::replay::control::has_active_relay;
 use super::stored_events::{StoredEvent, stored_events};
@@ -38,8 +41,14 @@ pub enum RowProof {
 /// An outbox row and the evidence about its event.
 #[derive(Clone, Debug)]
 pub struct FoundRow {
-    /// The row as the relay would read it.
-    pub row: OutboxRow,
+    /// See [`OutboxRow::id`].
+    pub id: Option<String>,
+    /// See [`OutboxRow::time_us`].
+    pub time_us: Option<i64>,
+    /// The transaction that has written the row.
+    xid: i64,
+    /// The table or partition.
+    relation: u32,
     /// What is known about its delivery.
     pub proof: RowProof,
     /// The time of the first cancellation that applies to its id, in microseconds since the Unix epoch.
@@ -75,13 +84,18 @@ pub(super) fn cancelled_us(outbox: &Outbox) -> String {
 }
 
 /// Returns the last `limit` matching rows of the outbox and of the quarantine table. If a relay is running but
-/// behind, this waits a few seconds for it.
+/// behind, this waits a few seconds for it, and then calls `ask_relay`.
+///
+/// The result has no payloads. `on_row` gets the content of each of its outbox rows, in the same order, with the database's
+/// time in microseconds since the Unix epoch.
 pub async fn find_events(
     admin: &Admin,
     target: &RelayTarget,
     columns: &Columns,
     filter: &EventFilter,
     limit: u32,
+    mut on_row: impl FnMut(&OutboxRow, i64),
+    ask_relay: impl AsyncFn() -> Option<Outstanding>,
 ) -> Result<FoundEvents, Error> {
     let (what, slot) = ("look for the events", target.slot());
     preflight::require_current_schema(admin).await?;
@@ -100,20 +114,19 @@ pub async fn find_events(
         let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
         format!(
             "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
-             {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us",
+             {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us, {} as now_us",
             full_xid("o.xmin"),
             cancelled_us(outbox),
             may_be_skipped(slot, outbox),
             may_have_changed(slot, outbox),
-            outbox.inserted_us().unwrap_or_else(|| "null".to_owned())
+            outbox.inserted_us().unwrap_or_else(|| "null".to_owned()),
+            unix_us("now()")
         )
     };
-    let judge = |(row, result): (OutboxRow, tokio_postgres::Row)| {
-        let (xid, table): (i64, u32) = (result.get("xid"), result.get("relation"));
-        let is_here = |relation: Option<u32>| relation.is_none_or(|oid| oid == table);
-        let gap = gaps.iter().find(|gap| is_here(gap.relation) && xid >= gap.from.cast_signed());
-
-        let proof = match (&limits, gap) {
+    let judge = |row: OutboxRow, result: &tokio_postgres::Row| {
+        on_row(&row, result.get("now_us"));
+        let (xid, relation) = (result.get("xid"), result.get("relation"));
+        let proof = match (&limits, gap_of(&gaps, relation, xid)) {
             (Err(problem), _) => RowProof::Unusable(problem.clone()),
             (_, Some(gap)) => RowProof::Gap(gap.clone()),
             _ if result.get("may_be_skipped") => RowProof::Skipped,
@@ -121,26 +134,36 @@ pub async fn find_events(
             _ => RowProof::NotPassed,
         };
         FoundRow {
-            row,
+            id: row.id,
+            time_us: row.time_us,
+            xid,
+            relation,
             proof,
             cancelled_us: result.get("cancelled_us"),
             may_have_changed: result.get("may_have_changed"),
             inserted_us: result.get("inserted_us"),
         }
     };
-    let rows: Vec<_> =
-        last_rows(admin, &outboxes, columns, filter, limit, evidence).await?.into_iter().map(judge).collect();
+    let mut rows = last_rows(admin, &outboxes, columns, filter, limit, evidence, judge).await?;
+    if is_active {
+        Box::pin(outstanding::pass_others(admin, target, &mut rows, ask_relay)).await?;
+    }
     let mut stored = stored_events(admin, slot, &filter.stored_condition(), limit).await?;
     if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
         outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
     }
-    let ids = text_array(rows.iter().filter_map(|found| found.row.id.as_ref()));
+    let ids = text_array(rows.iter().filter_map(|found| found.id.as_ref()));
     let related = format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
     stored.extend(stored_events(admin, slot, &related, u32::MAX).await?);
     stored.sort_by_key(|row| row.event.position);
     stored.dedup_by_key(|row| row.event.position);
     let now = admin.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
     Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
+}
+
+/// The gap that may contain a row which the transaction `xid` has written to `relation`.
+fn gap_of(gaps: &[Gap], relation: u32, xid: i64) -> Option<&Gap> {
+    gaps.iter().find(|gap| gap.relation.is_none_or(|oid| oid == relation) && xid >= gap.from.cast_signed())
 }
 
 /// Whether the slot has an undelivered or discarded row for this aggregate. A table without an id column allows no

@@ -39,6 +39,9 @@ impl Inspection {
             let why = "init has not run, or the table was emptied; a new relay that is to poll needs --source polling";
             return Err(FatalProblem::new(Reason::NoSchema, what, why).fix(INIT));
         }
+        if self.is_before_init() {
+            return Err(not_set_up(&self.database));
+        }
         for (table, exists) in [("relay", self.schema), ("quarantine", self.quarantine.is_some())] {
             if !exists {
                 let what = format!("the table postrider.{table} does not exist");
@@ -57,6 +60,13 @@ impl Inspection {
         self.coverage.as_ref().map_or(Ok(()), Coverage::check)?;
         let slot = self.check_slot(target)?;
         self.check_slot_identity(target, slot)
+    }
+
+    /// Whether the database has none of the objects that `init` creates for a relay.
+    #[doc(hidden)]
+    pub fn is_before_init(&self) -> bool {
+        let has_slot = self.slot.as_ref().is_some_and(|slot| slot.is_ours(&self.database));
+        !self.schema && self.quarantine.is_none() && self.publication.is_none() && !has_slot
     }
 
     /// Checks that the current role has a relay's privileges. Read-only commands skip this check.
@@ -157,8 +167,9 @@ impl Inspection {
             );
             return FatalProblem::no_table(name, why);
         }
-        let why = "a recreated table must be added to the publication (with polling, run postrider init), and \
-            only its owner can write to it until roles.sql or your own grants are applied again";
+        let why = "correct outbox.table or run your migration, or else let the fix create a table with the standard \
+            columns; a new table must be added to the publication (with polling, run postrider init), and only its owner \
+            can write to it until roles.sql or your own grants are applied";
         let publish = (self.publication.is_some() && !table.covered).then(|| add_table(target, name));
         FatalProblem::no_table(name, why).fix(schema::create_outbox(name)).fixes(publish)
     }
@@ -443,6 +454,12 @@ impl Inspection {
             [slot, self.check_no_gap(target).err(), self.check_not_renamed(target).err(), children];
         problems.into_iter().flatten().map(|problem| format!("{}: {}", problem.what, problem.why)).collect()
     }
+}
+
+/// The problem of a database in which `init` has not run.
+pub(crate) fn not_set_up(database: &str) -> FatalProblem {
+    let what = format!("the database {database} is not set up for a relay");
+    FatalProblem::new(Reason::NoSchema, what, "it lacks Postrider's tables").fix(INIT)
 }
 
 /// The configuration change that lists these outbox tables.

@@ -36,6 +36,9 @@ pub struct Coverage {
     pub(crate) gaps: Vec<Gap>,
     relations: Vec<Relation>,
     former: Vec<FormerTable>,
+    /// See [`super::added_tables`]. Each table has a hash of its mapping.
+    #[serde(default)]
+    pub(crate) added: BTreeMap<String, String>,
     /// Inheritance children of outbox tables that are not outbox tables themselves.
     children: Vec<String>,
     /// If the publication's EXCEPT list has an outbox table, the other tables in that list.

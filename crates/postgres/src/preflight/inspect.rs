@@ -130,7 +130,7 @@ impl SourceFacts<'_> {
     }
 
     /// Whether some process has the slot or the lease.
-    pub(crate) fn is_active(self) -> bool {
+    pub fn is_active(self) -> bool {
         match self {
             Self::Wal(slot) => slot.is_some_and(|slot| slot.active_pid.is_some()),
             Self::Polling(poller) => poller.leased,

@@ -8,9 +8,10 @@ use tokio_postgres::types::Type;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::checks::name_after;
+use crate::preflight::checks::{INIT, name_after};
+use crate::preflight::coverage::table_array;
 use crate::preflight::source_kind::has_own_table;
-use crate::sql::quote::{comma_list, quoted};
+use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// What a command is about to do. This decides whether a mismatch is a warning or an error.
@@ -28,6 +29,7 @@ pub enum Intent {
 
 /// A row of `postrider.relay`, compared with the configured tables.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts, each a column of the query")]
 pub(crate) struct RecordedRelay {
     pub(crate) slot: String,
     /// Its publication, if that exists.
@@ -40,6 +42,11 @@ pub(crate) struct RecordedRelay {
     pub(crate) has_tables: bool,
     /// Whether its publication names a configured table.
     publishes_configured: bool,
+    /// Whether its publication is FOR ALL TABLES.
+    publishes_all: bool,
+    polls: bool,
+    /// Whether a process has its slot. The lease is looked up only where it decides a fix.
+    is_active: bool,
 }
 
 /// All relays of the database, in the order of their names.
@@ -84,11 +91,23 @@ impl RecordedRelays {
             unlisted: names(row, "unlisted"),
             has_tables: row.get("has_tables"),
             publishes_configured: row.get("publishes_configured"),
+            publishes_all: row.get("publishes_all"),
+            polls: row.get("polls"),
+            is_active: row.get("has_active_slot"),
         };
-        Ok(Self {
-            relays: rows.iter().map(relay).collect(),
-            configured_exists: rows.first().is_some_and(|row| row.get("configured_exists")),
-        })
+        let mut relays: Vec<RecordedRelay> = rows.iter().map(relay).collect();
+        let is_moving = |relay: &&mut RecordedRelay| {
+            relay.slot == target.slot()
+                && relay.polls
+                && relay.listed.is_empty()
+                && !relay.unlisted.is_empty()
+        };
+        if let Some(relay) = relays.iter_mut().find(is_moving) {
+            let is_leased = "select where postrider.polling_status($1) -> 'leased' = 'true'";
+            relay.is_active =
+                admin.exists(what, Operation::Operate, is_leased, &[target.slot()]).await.unwrap_or(true);
+        }
+        Ok(Self { relays, configured_exists: rows.first().is_some_and(|row| row.get("configured_exists")) })
     }
 
     /// The relays that read a configured table.
@@ -157,11 +176,27 @@ impl RecordedRelays {
             comma_list(&relay.unlisted),
             comma_list(target.tables())
         );
-        let why = "two outboxes that share a relay would misroute or lose events, so choose another name; if you mean that \
-            relay, correct outbox.table; to move it to a new table, first list both tables and run postrider init";
         let reader = self.readers().next();
         let slot = reader.map_or_else(|| self.free_name(&target.tables()[0]), |reader| reader.slot.clone());
         let publication = reader.map_or(Some(&slot), |reader| reader.publication.as_ref());
+        let moving = moving_statement(relay, target).filter(|_| reader.is_none());
+        // A plain `init` leaves such a relay behind. Its slot would retain WAL forever beside a second one.
+        let is_left_over = relay.unlisted == [TableName::default_outbox()] && !relay.is_active;
+        let move_step = match moving {
+            Some(statement) if is_left_over => {
+                let why = format!(
+                    "to move the outbox, run the fix; but if another service still writes to postrider.outbox, set \
+                     postgres.slot and postgres.publication to {slot:?} instead, which gives you a second relay"
+                );
+                return FatalProblem::new(Reason::NoTable, what, why).fixes([statement, INIT.to_owned()]);
+            }
+            Some(statement) => format!("run `{statement}`, or first list both tables,"),
+            None => "first list both tables".to_owned(),
+        };
+        let why = format!(
+            "to move the outbox, {move_step} and run postrider init; if you mean that relay, correct outbox.table; a \
+             separate outbox needs the fix, because two that share a relay would misroute or lose events"
+        );
         FatalProblem::new(Reason::NoTable, what, why)
             .fix(format!("set postgres.slot = {slot:?}"))
             .fixes(publication.map(|name| format!("set postgres.publication = {name:?}")))
@@ -174,14 +209,39 @@ impl RecordedRelays {
     }
 }
 
+/// The statement after which `init` accepts the configured tables for this relay, if there is one.
+fn moving_statement(relay: &RecordedRelay, target: &RelayTarget) -> Option<String> {
+    if relay.polls {
+        return Some(format!(
+            "select postrider.start_polling({}, {})",
+            literal(&relay.slot),
+            table_array(target)
+        ));
+    }
+    let is_possible = relay.publication.as_deref() == Some(target.publication())
+        && !relay.publishes_all
+        && !relay.publishes_configured;
+    is_possible.then(|| {
+        format!(
+            "alter publication {} add table {}",
+            quoted(target.publication()),
+            comma_list(target.tables())
+        )
+    })
+}
+
 fn unlisted_tables(relay: &RecordedRelay) -> Option<FatalProblem> {
     let what = format!(
         "the relay {} reads {}, which outbox.table does not list",
         relay.slot,
         comma_list(&relay.unlisted)
     );
-    let why = "that is expected while you remove a table; if it belongs to another service, choose another name in \
-        postgres.slot, and otherwise correct outbox.table";
+    let last_step =
+        if relay.polls { "you drop its polling trigger" } else { "a relay starts with this configuration" };
+    let why = format!(
+        "that is expected while you remove a table, until {last_step}; if it belongs to another service, choose another \
+         name in postgres.slot, and otherwise correct outbox.table"
+    );
     (!relay.unlisted.is_empty()).then(|| FatalProblem::new(Reason::NoTable, what, why))
 }
 

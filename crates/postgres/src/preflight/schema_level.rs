@@ -6,6 +6,8 @@
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::checks::not_set_up;
+use crate::preflight::source_kind::has_own_table;
 
 /// The value of `postrider.schema_version()`, or its equivalent for a schema without that function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +47,7 @@ impl SchemaLevel {
         if Self::read(admin).await? >= self {
             return Ok(());
         }
+        require_set_up(admin).await?;
         let (what, why) =
             ("the schema postrider is missing or outdated", format!("this command needs version {}", self.0));
         Err(FatalProblem::new(Reason::NoSchema, what, why).fix("postrider init").into())
@@ -54,4 +57,12 @@ impl SchemaLevel {
 /// Fails unless the schema has the objects for waiting and scheduled events.
 pub async fn require_current_schema(admin: &Admin) -> Result<(), Error> {
     SchemaLevel::SCHEDULING.require(admin).await
+}
+
+/// Fails if the database has neither the relays' records nor a quarantine.
+pub async fn require_set_up(admin: &Admin) -> Result<(), Error> {
+    if has_own_table(admin, "relay").await? || has_own_table(admin, "quarantine").await? {
+        return Ok(());
+    }
+    Err(not_set_up(&admin.0.server.database).into())
 }

@@ -160,6 +160,15 @@ pub async fn source_end(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
     end_of(admin, source_for(admin, Operation::Operate, slot).await?, slot).await
 }
 
+/// A text that is equal for two connections only if their positions in `source` mean the same. A copy of the server has
+/// another start time.
+pub async fn source_identity(admin: &Admin, source: Source) -> Result<String, Error> {
+    let statement = "select concat_ws('/', (select system_identifier from pg_control_system()), oid,
+        extract(epoch from pg_postmaster_start_time())) from pg_database where datname = current_database()";
+    let rows = admin.query("identify the database", Operation::Relay, statement, &[]).await?;
+    Ok(format!("{}/{source:?}", rows[0].get::<_, &str>(0)))
+}
+
 /// The current WAL insert position.
 pub(crate) async fn wal_end(admin: &Admin) -> Result<Lsn, Error> {
     end_of(admin, Source::Wal, "").await

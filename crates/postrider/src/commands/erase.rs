@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::operator::erase::{
-    self, EventName, Scope, SelectedRows, SelectedTimers, StoredRows,
+    self, EventName, Scope, SelectedRows, SelectedTimers, StoredElsewhere, StoredRows,
 };
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{EventFilter, operator, preflight};
@@ -16,6 +16,7 @@ use super::unread::UnreadJson;
 use super::{connect_to_relay, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
+use crate::output::shell::quoted;
 use crate::output::table::{count, escape, escape_or_dash};
 use crate::output::{notice, print, print_json};
 
@@ -40,6 +41,9 @@ struct ResultJson {
     /// The relays that are not affected, because they read other tables.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     other_relays: Vec<String>,
+    /// The matching events that those relays store.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stored_elsewhere: Vec<StoredElsewhere>,
     /// The events that were at the broker, and that it has confirmed.
     delivered: u64,
     /// The relays that may still send some of the events.
@@ -106,12 +110,14 @@ pub(crate) async fn erase(config: &Config, args: &Erase) -> anyhow::Result<ExitC
         let timers = SelectedTimers::new(&admin, &target, &filter, &rows).await?.count(&admin).await;
         ResultJson { discarded: stored.undelivered, ..ResultJson::of(rows, &stored, timers)? }
     };
+    result.stored_elsewhere = erase::stored_elsewhere(&admin, &scope, &filter).await?;
     result.other_relays = scope.others;
     if args.output.json {
         print_json(&result)?;
     } else {
         print_counts(&result)?;
     }
+    result.stored_elsewhere.iter().for_each(warn_about_other_relay);
     if result.unread.events + result.discarded > 0 {
         notice(
             "if consumers need one of the unsent events, such as the announcement of a deletion, emit it again after the erasure",
@@ -181,6 +187,17 @@ async fn erase_events(
         result.copies = erase::relays_with_copies(admin, scope, unstored).await?;
     }
     Ok(result)
+}
+
+fn warn_about_other_relay(StoredElsewhere { relay, rows, undelivered, ids }: &StoredElsewhere) {
+    let options: Vec<_> = ids.iter().map(|id| format!("--id {}", quoted(id))).collect();
+    let more = if *rows > ids.len() as u64 { "; then repeat this command to see the rest" } else { "" };
+    notice(&format!(
+        "not erased: the relay {relay} still stores {}, and may send {undelivered} of them. They belong to another outbox \
+         unless that relay once read one of these tables. If it did, run this with its configuration: postrider erase {}{more}",
+        count(*rows, "matching event"),
+        escape(&options.join(" "))
+    ));
 }
 
 fn print_counts(result: &ResultJson) -> anyhow::Result<()> {

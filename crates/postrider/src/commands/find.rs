@@ -9,7 +9,9 @@ use std::process::ExitCode;
 use postrider_relay::Position;
 use serde::Serialize;
 
-use self::queues::Route;
+use self::events::RowReader;
+pub(super) use self::queues::Route;
+use super::status::local_relay_status;
 use super::{connect_to_relay, selection};
 use crate::cli::Find;
 use crate::config::{Config, build};
@@ -17,8 +19,8 @@ use crate::output::payload::Payload;
 use crate::output::shell::quoted;
 use crate::output::table::{Table, count, escape, escape_or_dash, or_dash};
 use crate::output::{notice, print, print_json};
-use postrider_postgres::internal::operator;
 use postrider_postgres::internal::preflight::Intent;
+use postrider_postgres::internal::{Outstanding, operator};
 
 /// Where an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -93,15 +95,31 @@ pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCod
     selection::check_aggregates(config, &args.filter.aggregate)?;
     let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
     let filter = selection::resolve(&admin, &target, &args.filter).await?;
-    // One extra event shows whether the limit truncates the result.
-    let found =
-        operator::find_events(&admin, &target, &config.outbox.columns(), &filter, args.limit + 1).await?;
-    let mut events = events::collect(&admin, config, &found, args.payload).await?;
+    let (mut reader, mut mapped) = (RowReader::new(config, args.payload), Vec::new());
+    let found = operator::find_events(
+        &admin,
+        &target,
+        &config.outbox.columns(),
+        &filter,
+        // One extra event shows whether the limit truncates the result.
+        args.limit + 1,
+        |row, now_us| mapped.push(reader.read(row, now_us)),
+        async || outstanding_events(config).await,
+    )
+    .await?;
+    let mapped = mapped.into_iter().collect::<anyhow::Result<_>>()?;
+    let mut events = events::collect(&admin, config, &found, mapped, args.payload).await?;
     let omitted = events.len().saturating_sub(args.limit as usize);
     events.drain(..omitted);
     queues::look_up(config, &mut events).await;
+    let is_undelivered = |event: &Event| matches!(event.state, State::Pending | State::Waiting);
+    let failing = if found.is_active && events.iter().any(is_undelivered) {
+        local_relay_status(config).await.map(|status| status.failing).unwrap_or_default()
+    } else {
+        Vec::new()
+    };
     for event in &mut events {
-        advice::add(event, found.is_active);
+        advice::add(event, found.is_active, &failing);
     }
     if args.output.json {
         for event in &mut events {
@@ -123,6 +141,12 @@ pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCod
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Asks the relay at `http.listen`, if there is one, which events it has not completed.
+async fn outstanding_events(config: &Config) -> Option<Outstanding> {
+    let answer = local_relay_status(config).await.ok()?.unacknowledged?;
+    Some(Outstanding { origin: answer.origin, read: answer.read.parse().ok()?, ids: answer.ids })
 }
 
 const HEADER: [&str; 7] = ["time", "id", "aggregate", "type", "state", "routing key", "queues"];

@@ -1,34 +1,29 @@
 //! `postrider init`: creates or upgrades the database objects.
 
+mod handover;
+mod summary;
+
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::internal::preflight::Intent;
+use postrider_postgres::internal::preflight::{Intent, added_tables};
 use postrider_postgres::internal::{Skipped, preflight, setup, source};
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
 
+use self::summary::{Summary, print_main_objects, table_list};
 use super::backfill;
-use super::setup_progress::print_progress;
 use crate::cli::{self, Init};
 use crate::config::{Config, build};
 use crate::output::{notice, print, print_stderr, report};
+use crate::run::recovery::driver::Driver;
 use crate::run::recovery::plan::{Policy, Step};
 
-/// Prints each object as `created` or `present`, followed by the next command to run.
+/// Prints what the database now has, followed by the next command to run.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
-    let server = super::server(config)?;
     if init.inbox {
-        let admin = Admin::connect(&server.allow_pooler()).await?;
-        check_subscribers(init, &admin, None).await?;
-        if init.dry_run {
-            print_plan(&setup::inbox_plan(&admin).await?)?;
-        } else {
-            setup::init_inbox(&admin, &mut |progress| print_progress(&progress)).await?;
-            warn_about_backups(&admin).await?;
-            print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
-        }
-        return Ok(ExitCode::SUCCESS);
+        return init_inbox(config, init).await;
     }
+    let server = super::server(config)?;
     let target = build::target(config)?;
     let admin = Admin::connect(&server).await?;
     super::check_configuration(&admin, &target, Intent::SetUp).await?;
@@ -80,12 +75,16 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if publishes && source == Source::Polling && recorded == Source::Wal {
         notice("inserts into the outbox wait while its existing rows are copied");
     }
-    let on_progress = &mut |progress| print_progress(&progress);
+    // The steps below say which privilege is missing.
+    let added = added_tables::unread(&admin, &target).await.unwrap_or_default();
+    let mut summary = Summary::new(init.verbose);
+    let on_progress = &mut |progress| summary.add(progress);
     match source {
         _ if switches => switch(config, init, &admin, &target, source).await?,
         Source::Polling => setup::init_polling(&admin, &target, backfill, on_progress).await?,
         Source::Wal => setup::init_with_backfill(&admin, &target, options, backfill, on_progress).await?,
     }
+    summary.print_schema();
     if is_new && !publishes {
         Skipped::Existing.record(&admin, target.slot()).await?;
     }
@@ -99,10 +98,38 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         }
     }
     if init.roles {
-        setup::init_roles(&admin, &target, on_progress).await?;
+        setup::init_roles(&admin, &target, &mut |progress| summary.add(progress)).await?;
+        summary.print_roles();
+    }
+    if !init.verbose {
+        print(&format!("outbox: {}\n", table_list(target.tables())))?;
     }
     warn_about_backups(&admin).await?;
-    Box::pin(handle_existing_rows(config, init, &admin, target)).await
+    let is_read = Box::pin(handover::add_tables(config, &admin, &target, source, &added)).await?;
+    Box::pin(handle_existing_rows(config, init, &admin, target, is_read)).await
+}
+
+async fn init_inbox(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
+    let admin = Admin::connect(&super::server(config)?.allow_pooler()).await?;
+    check_subscribers(init, &admin, None).await?;
+    if init.dry_run {
+        print_plan(&setup::inbox_plan(&admin).await?)?;
+    } else {
+        let mut summary = Summary::new(init.verbose);
+        setup::init_inbox(&admin, &mut |progress| summary.add(progress)).await?;
+        summary.print_inbox();
+        warn_about_backups(&admin).await?;
+        print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn driver(config: &Config, init: &Init, policy: Policy) -> Driver {
+    let mut driver = backfill::driver(config, policy, init.creation);
+    if !init.verbose {
+        driver.on_progress = print_main_objects;
+    }
+    driver
 }
 
 /// Refuses to create tables that would stop a subscriber. If the database seems to have none, this only warns.
@@ -166,7 +193,7 @@ async fn switch(
     target: &RelayTarget,
     source: Source,
 ) -> anyhow::Result<()> {
-    let driver = backfill::driver(config, Policy::Switch(source), init.creation);
+    let driver = driver(config, init, Policy::Switch(source));
     let (step, seen) = driver.run(admin, target, None).await?;
     if step != Step::Done {
         return Err(seen.into_error().into());
@@ -174,19 +201,27 @@ async fn switch(
     print(if source == Source::Wal { "source: switched to wal\n" } else { "source: switched to polling\n" })
 }
 
-/// Applies `--existing` once all objects exist, and prints the next command.
+/// Applies `--existing` once all objects exist, and prints the next command. `is_read` is false if the running relay passes
+/// over an added table.
 async fn handle_existing_rows(
     config: &Config,
     init: &Init,
     admin: &Admin,
     target: RelayTarget,
+    is_read: bool,
 ) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, &target).await?;
     let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
     let has_added_rows = inspection.gaps().iter().any(is_added_table);
     if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
-        if has_added_rows && init.existing == Some(cli::Existing::Skip) {
+        let skips = has_added_rows && init.existing == Some(cli::Existing::Skip);
+        if skips && !is_read {
+            // The next relay would open the gap again.
+            notice(
+                "the existing rows of the added tables were not skipped; repeat this command after the handover",
+            );
+        } else if skips {
             for gap in setup::dismiss_gaps(admin, &target, is_added_table).await? {
                 Skipped::Gap(&gap).record(admin, target.slot()).await?;
                 print(&format!("skipped: {gap}\n"))?;
@@ -195,7 +230,7 @@ async fn handle_existing_rows(
             notice(&format!("{}: {}", gap.what, gap.why));
         }
     } else if has_added_rows && inspection.check_backfill_done(&target).is_ok() {
-        let driver = backfill::driver(config, Policy::Recover, init.creation);
+        let driver = driver(config, init, Policy::Recover);
         let (step, seen) = driver.preview(admin, &target).await?;
         if step == Step::Stop {
             return Err(seen.into_error().into());

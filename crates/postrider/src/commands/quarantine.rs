@@ -58,6 +58,7 @@ pub(crate) async fn quarantine(config: &Config, command: &cli::Quarantine) -> an
 /// Connects, and checks that `filter` can find the stored events that it names.
 async fn connect_for(config: &Config, filter: &Filter, intent: Intent) -> anyhow::Result<Admin> {
     let admin = connect_to_relay(config, intent).await?;
+    preflight::require_set_up(&admin).await?;
     for key in &filter.aggregates {
         if let Err(refusal) = selection::check_aggregates(config, std::slice::from_ref(key))
             // The lists print the name under which an event is stored, and that name finds it.

@@ -71,8 +71,8 @@ struct ResultJson {
 pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<ExitCode> {
     replay.filter.require("replay")?;
     selection::check_aggregates(config, &replay.filter.aggregate)?;
-    let target = build::target(config)?;
-    let admin = connect_to_relay(config, Intent::UseTables).await?;
+    let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::UseTables).await?);
+    preflight::require_set_up(&admin).await?;
     let filter = selection::resolve(&admin, &target, &replay.filter).await?;
     let mut found = operator::plan_replay_of(&admin, &target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {

@@ -8,13 +8,24 @@ use crate::output::{print, print_stderr, report};
 pub(super) fn print_progress(progress: &Progress) {
     match progress {
         Progress::Object { object, created } => {
-            let state = if *created { "created" } else { "present" };
-            report::add("objects", serde_json::json!({"object": object, "state": state, "sql": null}));
-            // A failed write must not interrupt the setup.
-            let _ = print(&format!("{object}: {state}\n"));
+            add_to_report(object, *created);
+            print_state(object, state(*created));
         }
         Progress::Waiting { .. } => print_waiting(progress),
     }
+}
+
+pub(super) fn state(created: bool) -> &'static str {
+    if created { "created" } else { "present" }
+}
+
+pub(super) fn add_to_report(object: &str, created: bool) {
+    report::add("objects", serde_json::json!({"object": object, "state": state(created), "sql": null}));
+}
+
+pub(super) fn print_state(object: &str, state: &str) {
+    // A failed write must not interrupt the setup.
+    let _ = print(&format!("{object}: {state}\n"));
 }
 
 /// Prints only the waiting notices, which leaves stdout free for JSON.

@@ -41,6 +41,10 @@ struct Report {
     /// The same, summarized for people.
     #[serde(skip)]
     gap_summary: Option<Problem>,
+    /// Warnings about the slots of other relays that nobody reads.
+    unread_slots: Vec<Problem>,
+    #[serde(skip)]
+    is_before_init: bool,
     /// Counts of the undelivered events in quarantine, or null if they cannot be read.
     quarantine: Option<Undelivered>,
     quarantine_error: Option<String>,
@@ -139,7 +143,11 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
     let inspection = preflight::inspect(admin, target).await?;
     let quarantine = operator::undelivered(admin, target.slot()).await;
     let runnable = inspection.check(target).and_then(|()| inspection.check_backfill_done(target));
+    // The cause of an error is part of the report anyway.
+    let unread_slots = preflight::unread_slots(admin, target.slot()).await.unwrap_or_default();
     Ok(Report {
+        unread_slots: unread_slots.into_iter().map(Problem::from).collect(),
+        is_before_init: inspection.is_before_init(),
         slot: slot_status(target.slot(), &inspection),
         source: Some(inspection.source().kind()),
         polling: inspection.poller().map(|poller| PollingStatus {

@@ -1,5 +1,6 @@
 //! Builds the settings of the relay, PostgreSQL and RabbitMQ crates from the configuration.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
@@ -156,6 +157,19 @@ pub(crate) fn mapping(config: &Config) -> relay::MappingSettings {
         further: config.routes.iter().map(extra_route).collect(),
         ..relay::MappingSettings::default()
     }
+}
+
+/// A value that is equal for two processes only if they build the same messages from the rows of any table. It may differ
+/// between versions.
+pub(crate) fn mapping_hash(config: &Config) -> String {
+    let mut settings = mapping(config);
+    settings.tables.clear();
+    for route in &mut settings.further {
+        route.mapping.tables.clear();
+    }
+    let mut hasher = DefaultHasher::new();
+    format!("{settings:?}").hash(&mut hasher);
+    format!("{:016x}", hasher.finish())
 }
 
 fn extra_route(route: &ExtraRoute) -> relay::ExtraRoute {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use postrider_postgres::ParkedEvent;
 use postrider_relay::internal::StuckEvent;
 use postrider_relay::{Now, Reason};
+use serde::{Deserialize, Serialize};
 
 use super::limiting::cut;
 
@@ -92,6 +93,38 @@ impl Undelivered {
             Reason::Follower => "an earlier event of its aggregate is in quarantine",
             Reason::Scheduled => "it could not be scheduled",
         }
+    }
+}
+
+/// The oldest event of a route that keeps failing, as the status document has it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Failing {
+    /// `TYPE/ID`.
+    pub(crate) aggregate: Option<String>,
+    pub(crate) exchange: Option<String>,
+    pub(crate) routing_key: Option<String>,
+    /// The label that the metrics use.
+    pub(crate) reason: String,
+    /// See [`Undelivered::cause`].
+    pub(crate) cause: String,
+}
+
+impl Failing {
+    /// The exchange and the routing key.
+    pub(crate) fn route(&self) -> Option<(&str, &str)> {
+        self.exchange.as_deref().zip(self.routing_key.as_deref())
+    }
+
+    pub(crate) fn is_unrouted(&self) -> bool {
+        self.reason == Reason::Unrouted.as_str()
+    }
+}
+
+impl From<Undelivered> for Failing {
+    fn from(event: Undelivered) -> Self {
+        let (reason, cause) = (event.reason.as_str().to_owned(), event.cause().to_owned());
+        let (exchange, routing_key) = event.route.unzip();
+        Self { aggregate: event.aggregate, exchange, routing_key, reason, cause }
     }
 }
 

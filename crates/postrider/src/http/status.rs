@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
-use crate::health::{HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled};
+use crate::health::{
+    Failing, HealthState, LimitingAggregate, Paused, Pending, Scheduled, SlotFigures, Spilled, Unacknowledged,
+};
 
 /// The top-level object. For compatibility, keys may be added but not removed.
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,6 +42,11 @@ pub(crate) struct Status {
     pub(crate) limiting_aggregate: Option<LimitingAggregate>,
     /// Null unless an aggregate or a route has filled the buffer.
     pub(crate) paused: Option<Paused>,
+    /// The oldest event of each of a few routes that keep failing.
+    #[serde(default)]
+    pub(crate) failing: Vec<Failing>,
+    /// Null unless a few events have been outstanding for a while.
+    pub(crate) unacknowledged: Option<Unacknowledged>,
     /// Null unless the relay is active.
     pub(crate) spilled: Option<Spilled>,
     /// Null unless the relay is active.
@@ -194,6 +201,8 @@ impl Status {
             }),
             limiting_aggregate: health_state.limiting_aggregate(),
             paused: health_state.paused(),
+            failing: health_state.stuck().into_iter().map(Failing::from).collect(),
+            unacknowledged: health_state.unacknowledged(),
             spilled: waiting.map(|waiting| waiting.spilled),
             scheduled: waiting.map(|waiting| waiting.scheduled),
             lsn: Positions {

@@ -66,6 +66,8 @@ pub(crate) struct MainLoop<S> {
     source: S,
     session: SessionState,
     id_scope: IdScope,
+    /// The value that the latest session has given.
+    source_identity: String,
     /// The timeline of the transaction being read.
     timeline: Option<u32>,
     publisher: Publisher,
@@ -111,6 +113,7 @@ impl<S: EventSource> MainLoop<S> {
             source,
             session: SessionState::Starting,
             id_scope: IdScope::CommitTime,
+            source_identity: String::new(),
             timeline: None,
             publisher: Publisher::start_with_extra_lanes(publisher, config.rabbitmq.extra_lanes),
             broker: None,
@@ -219,6 +222,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.maintenance.on_session_start(session.server);
                 self.relay.follow_tables(session.tables);
                 (self.id_scope, self.timeline) = (session.id_scope, None);
+                self.source_identity = session.source_identity;
                 self.relay.on_session_start(self.now());
             }
             SourceEvent::Checked(id, checked, inspection) => {

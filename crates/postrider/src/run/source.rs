@@ -109,6 +109,8 @@ pub(crate) struct Session {
     /// Reaches the session's server and no other.
     pub(crate) server: Server,
     pub(crate) id_scope: IdScope,
+    /// Tells a command whether the session's positions are those of its own database.
+    pub(crate) source_identity: String,
     /// The outbox tables by OID, so that their rows are recognized under any name.
     pub(crate) tables: Vec<FollowedTable>,
 }

@@ -6,7 +6,9 @@ use serde_json::Value;
 
 use super::pages;
 use crate::cli::Cli;
-use crate::health::{Health, HealthState, LimitingAggregate, Paused, Pending, Source, sample};
+use crate::health::{
+    Health, HealthState, LimitingAggregate, Paused, Pending, Source, Unacknowledged, sample,
+};
 use crate::http::status::Status;
 use crate::metrics::{Kind, METRICS};
 use crate::{commands, config};
@@ -167,6 +169,7 @@ fn status_keys() -> Vec<String> {
     state.set_source(Source::Polling(Some(Pending::default())));
     state.set_limiting_aggregate(Some(LimitingAggregate::default()));
     state.set_paused(Some(Paused::default()));
+    state.set_unacknowledged(Some(Unacknowledged::default()));
     state.set_waiting(Some(sample::waiting()));
     state.update_peers(|peers| peers.quarantine = Some(std::collections::BTreeMap::new()));
     let status = serde_json::to_value(Status::new("postrider", &state)).expect("serialise the status");

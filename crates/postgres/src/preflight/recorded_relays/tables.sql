@@ -3,18 +3,21 @@
 with configured as materialized (
   select t.name, c.oid, array(select relid::oid from pg_partition_ancestors(c.oid)) || c.oid as ancestors
   from unnest($1::text[]) t (name) left join lateral (
-    select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace
-    where n.nspname = (parse_ident(t.name))[1]::name and c.relname = (parse_ident(t.name))[2]::name limit 1) c on true),
+    select c.oid from pg_class c
+    where c.relnamespace = (select oid from pg_namespace where nspname = (parse_ident(t.name))[1]::name)
+      and c.relname = (parse_ident(t.name))[2]::name limit 1) c on true),
 relays as materialized (
-  select r.slot, p.oid as publication_oid, p.pubname::text as publication, j #> '{coverage,relations}' as relations,
+  select r.slot, p.oid as publication_oid, p.pubname::text as publication, p.puballtables is true as publishes_all,
+    j #> '{coverage,relations}' as relations,
     (j ->> 'source' = 'polling') is true as polls,
     j #>> '{coverage,cluster}' = (select system_identifier::text from pg_control_system())
       and (j #>> '{coverage,home}' = r.tableoid::text) is not false as has_valid_oids
   from postrider.relay r cross join to_jsonb(r) j left join pg_publication p on p.pubname = r.publication),
 sources (slot, recorded_name, relation, is_read) as (
   select r.slot, e.value ->> 'table', coalesce((select c.oid from configured c where r.has_valid_oids and c.oid = e.key::oid limit 1), (
-      select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace and c.relkind in ('r', 'p')
-      where n.nspname = (parse_ident(e.value ->> 'table'))[1]::name and c.relname = (parse_ident(e.value ->> 'table'))[2]::name),
+      select c.oid from pg_class c
+      where c.relnamespace = (select oid from pg_namespace where nspname = (parse_ident(e.value ->> 'table'))[1]::name)
+        and c.relkind in ('r', 'p') and c.relname = (parse_ident(e.value ->> 'table'))[2]::name),
     case when r.has_valid_oids then e.key::oid end), not r.polls
   from relays r, jsonb_each(r.relations) e where e.value ->> 'root' = e.key
   union all
@@ -39,7 +42,8 @@ siblings as materialized (
   join pg_inherits i on i.inhparent = any (c.ancestors[2:array_position(c.ancestors, t.relation)])
   where not exists (select from configured o
     where i.inhrelid = any (o.ancestors) or o.oid <> c.oid and o.oid = any (c.ancestors)))
-select r.slot, r.publication, count(t.slot) > 0 as has_tables,
+select r.slot, r.publication, r.publishes_all, r.polls, count(t.slot) > 0 as has_tables,
+  exists (select from pg_replication_slots s where s.slot_name = r.slot and s.active) as has_active_slot,
   coalesce(array_agg(distinct c.name) filter (where c.name is not null), '{}') as listed,
   coalesce(array_agg(distinct t.name) filter (where c.name is null and t.is_read and t.name is not null), '{}')
     || array(select s.name from siblings s where s.slot = r.slot order by 1) as unlisted,
@@ -48,4 +52,4 @@ select r.slot, r.publication, count(t.slot) > 0 as has_tables,
   exists (select from configured where oid is not null) as configured_exists
 from relays r left join tables t on t.slot = r.slot
 left join configured c on c.name = t.recorded_name or t.relation = any (c.ancestors) or c.oid = any (t.ancestors)
-group by r.slot, r.publication, r.publication_oid order by r.slot
+group by r.slot, r.publication, r.publication_oid, r.publishes_all, r.polls order by r.slot

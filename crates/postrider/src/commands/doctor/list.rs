@@ -321,6 +321,9 @@ findings! {
     "A restart of RabbitMQ can move aggregates between [partitions](consumer-queues.md#partitions), because it does not \
      use Khepri. It is a note if the user may not read the feature flags."
     "On RabbitMQ 4, run `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
+119 UnreadSlot "slot_unread" "warning"
+    "Nobody reads the slot of another relay of this database, so it retains more and more WAL."
+    "Start that relay. If it is retired, drop and forget its slot with the commands in the message."
 120 StepFailed "step_failed" "error"
     "A server refused a step of the relay for a reason that has no finding of its own. The step and the server's message are printed."
     "Remove the obstacle that the message names. A fix is printed only if the cause is certain."

@@ -2,16 +2,19 @@
 
 use super::queues::Route;
 use super::{Event, ID, State};
+use crate::health::Failing;
 use crate::output::shell::quoted;
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
+const ASK_STATUS: &str = "if this lasts, postrider status shows what holds the relay back";
 const ASK_CONSUMER: &str = "if it has had no effect, look for its id with postrider inbox list --all-states on the \
     consumer's database, and with postrider parked list";
 
-/// `is_active` says whether a relay is running.
-pub(super) fn add(event: &mut Event, is_active: bool) {
+/// `is_active` says whether a relay is running, and `failing` is what that relay reports.
+pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
     let unbound = event.routes.iter().find(|route| route.queues.as_ref().is_some_and(Vec::is_empty));
-    let unbound = unbound.map(|route| (format!("no queue is bound for {}", route.describe()), bind(route)));
+    let unbound =
+        unbound.map(|route| (format!("no queue is bound for {}", route.describe()), route.binding_step()));
     let is_on_its_way = matches!(event.state, State::Pending | State::Waiting) && event.reason.is_none()
         || event.state == State::Quarantined && event.reason.is_none();
     let (cause, step) = match event.state {
@@ -19,12 +22,12 @@ pub(super) fn add(event: &mut Event, is_active: bool) {
         State::Pending | State::Waiting if !is_active => {
             (Some("no relay is running".to_owned()), Some("postrider run".to_owned()))
         }
-        _ if is_on_its_way => match (rejecting_queue(event), unbound) {
-            (Some((cause, step)), _) | (None, Some((cause, step))) => (Some(cause), Some(step)),
-            (None, None) => {
-                (None, Some("if this lasts, postrider status shows what holds the relay back".to_owned()))
+        _ if is_on_its_way => {
+            match rejecting_queue(event).or(unbound).or_else(|| reported_failure(event, failing)) {
+                Some((cause, step)) => (Some(cause), Some(step)),
+                None => (None, Some(ASK_STATUS.to_owned())),
             }
-        },
+        }
         State::Quarantined => quarantined(event, unbound.map(|(_, bind)| bind)),
         State::Delivered | State::Discarded if !event.in_outbox || event.id.is_none() || event.replay => {
             (None, None)
@@ -51,16 +54,21 @@ pub(super) fn add(event: &mut Event, is_active: bool) {
     event.next_step = step;
 }
 
-fn bind(route: &Route) -> String {
-    let key = quoted(&route.routing_key);
-    let command = match &*route.exchange {
-        "" => format!("declare the queue {key}"),
-        exchange => format!(
-            "bind a queue (postrider queue declare NAME --exchange {} --bind {key})",
-            quoted(exchange)
-        ),
+/// What the relay reports about the event's route, or else about an earlier event of its aggregate.
+fn reported_failure(event: &Event, failing: &[Failing]) -> Option<(String, String)> {
+    let has_route = |failure: &&Failing| {
+        event.routes.iter().any(|route| failure.route() == Some((&route.exchange, &route.routing_key)))
     };
-    format!("{command}, or correct rabbitmq.routing_key")
+    let has_aggregate =
+        |failure: &&Failing| failure.aggregate.is_some() && failure.aggregate == event.aggregate();
+    let (failure, subject) = match failing.iter().find(has_route) {
+        Some(failure) => (failure, "its route"),
+        None => (failing.iter().find(has_aggregate)?, "its aggregate"),
+    };
+    let route = failure.route().map(|(exchange, key)| Route::new(exchange, key))?;
+    let cause =
+        format!("an event of {subject} keeps failing because {} ({})", failure.cause, route.describe());
+    Some((cause, if failure.is_unrouted() { route.binding_step() } else { ASK_STATUS.to_owned() }))
 }
 
 fn rejecting_queue(event: &Event) -> Option<(String, String)> {
@@ -96,7 +104,7 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
         ),
         ("unrouted", _) if is_bound => (Some("a queue is bound now".to_owned()), retry),
         ("unrouted", _) => {
-            let bind = bind.or_else(|| event.routes.first().map(self::bind)).unwrap_or_default();
+            let bind = bind.or_else(|| event.routes.first().map(Route::binding_step)).unwrap_or_default();
             (None, format!("{bind}; then run: {retry} (with --remap if the configuration has changed)"))
         }
         ("channel_closed" | "connection_closed" | "unconfirmed" | "nacked", _) => {

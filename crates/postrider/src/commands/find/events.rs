@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use postrider_postgres::Admin;
-use postrider_postgres::internal::{FoundEvents, FoundRow, RowProof, RowState, StoredEvent, operator};
+use postrider_postgres::internal::{
+    FoundEvents, FoundRow, OutboxRow, RowProof, RowState, StoredEvent, operator,
+};
 use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Change, MappingSettings, Position, Unrouted, rfc3339_us};
 
@@ -12,36 +14,63 @@ use super::{Event, ID, State};
 use crate::commands::selection::RowMapper;
 use crate::config::{Config, build};
 
-/// Returns the events in sending order, after those that only the quarantine table still has.
+/// Maps each outbox row as it arrives, so that its payload need not be kept.
+pub(super) struct RowReader {
+    mapper: RowMapper,
+    unfiltered: RowMapper,
+    with_payload: bool,
+}
+
+/// What the current configuration makes of an outbox row.
+pub(super) struct MappedRow {
+    event: Event,
+    aggregate: Option<AggregateKey>,
+    due_us: Option<i64>,
+    is_filtered: bool,
+}
+
+impl RowReader {
+    pub(super) fn new(config: &Config, with_payload: bool) -> Self {
+        let settings = build::mapping(config);
+        let unfiltered = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
+        Self { mapper: RowMapper::new(settings), unfiltered, with_payload }
+    }
+
+    pub(super) fn read(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<MappedRow> {
+        let committed_us = row.time_us.unwrap_or(now_us).min(now_us);
+        let (mut change, mut due_us) = self.mapper.map(row, Position::default(), committed_us)?;
+        let is_filtered = matches!(change, Change::Ignored(_));
+        if is_filtered {
+            (change, due_us) = self.unfiltered.map(row, Position::default(), committed_us)?;
+        }
+        let (event, aggregate) = from_row(row, change, due_us, now_us, self.with_payload);
+        Ok(MappedRow { event, aggregate, due_us, is_filtered })
+    }
+}
+
+/// Returns the events in sending order, after those that only the quarantine table still has. `mapped` has one element
+/// for each of the outbox rows.
 pub(super) async fn collect(
     admin: &Admin,
     config: &Config,
     found: &FoundEvents,
+    mapped: Vec<MappedRow>,
     with_payload: bool,
 ) -> anyhow::Result<Vec<Event>> {
-    let (slot, settings) = (&config.postgres.slot, build::mapping(config));
-    let mut unfiltered = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
-    let mut mapper = RowMapper::new(settings);
+    let slot = &config.postgres.slot;
     let mut stored = BTreeMap::<Option<&str>, Vec<&StoredEvent>>::new();
     for row in found.stored.iter().filter(|row| !row.is_replay) {
         stored.entry(row.outbox_id.as_deref()).or_default().push(row);
     }
     let mut events = Vec::new();
-    for row in &found.rows {
-        let committed_us = row.row.time_us.unwrap_or(found.now_us).min(found.now_us);
-        let (mut change, mut due_us) = mapper.map(&row.row, Position::default(), committed_us)?;
-        let is_filtered = matches!(change, Change::Ignored(_));
-        if is_filtered {
-            (change, due_us) = unfiltered.map(&row.row, Position::default(), committed_us)?;
-        }
-        let (mut event, aggregate) = from_row(row, change, due_us, found.now_us, with_payload);
+    for (row, MappedRow { mut event, aggregate, due_us, is_filtered }) in found.rows.iter().zip(mapped) {
         // Several tables can use the same id, and a recovery can store an event again.
         let key = aggregate.as_ref().map(AggregateHash::of);
         let is_own = |other: &mut &StoredEvent| {
             other.aggregate.zip(key).is_none_or(|(other, key)| other == key)
                 && is_version_of(other, row, &found.rows)
         };
-        let candidates = stored.get_mut(&row.row.id.as_deref()).filter(|_| row.row.id.is_some());
+        let candidates = stored.get_mut(&row.id.as_deref()).filter(|_| row.id.is_some());
         let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
         if let Some(own) = own.last() {
             apply_stored(&mut event, own, found.now_us);
@@ -52,8 +81,7 @@ pub(super) async fn collect(
                 Some(format!("to send it anyway: postrider replay --id {ID} --include-filtered"));
         } else {
             judge(&mut event, row, due_us, found.now_us, config);
-            if let Some(aggregate) =
-                aggregate.filter(|_| row.row.id.is_none() && event.state == State::Delivered)
+            if let Some(aggregate) = aggregate.filter(|_| row.id.is_none() && event.state == State::Delivered)
                 && operator::has_stored_events(admin, slot, &aggregate).await?
             {
                 event.state = State::Unknown;
@@ -88,21 +116,21 @@ fn is_version_of(stored: &StoredEvent, row: &FoundRow, rows: &[FoundRow]) -> boo
         return true;
     };
     let is_next_version = |other: &FoundRow| {
-        other.row.id == row.row.id && other.inserted_us.is_some_and(|us| inserted_us < us && us <= stored_us)
+        other.id == row.id && other.inserted_us.is_some_and(|us| inserted_us < us && us <= stored_us)
     };
     inserted_us <= stored_us && !rows.iter().any(is_next_version)
 }
 
 /// Describes the messages that the row becomes with the current configuration.
 fn from_row(
-    row: &FoundRow,
+    row: &OutboxRow,
     change: Change,
     due_us: Option<i64>,
     now_us: i64,
     with_payload: bool,
 ) -> (Event, Option<AggregateKey>) {
-    let mut event = Event { id: row.row.id.clone(), in_outbox: true, ..Event::default() };
-    event.time = if_passed(due_us, now_us).or_else(|| row.row.time_us.and_then(rfc3339_us));
+    let mut event = Event { id: row.id.clone(), in_outbox: true, ..Event::default() };
+    event.time = if_passed(due_us, now_us).or_else(|| row.time_us.and_then(rfc3339_us));
     event.due_at = due_us.map(due_at);
     let (aggregate, body) = match change {
         Change::Event(mapped) => {
@@ -121,7 +149,7 @@ fn from_row(
         }
         _ => (None, None),
     };
-    event.message_id.take_if(|_| row.row.id.is_none());
+    event.message_id.take_if(|_| row.id.is_none());
     event.payload = with_payload.then(|| body.into());
     (event.aggregate_type, event.aggregate_id) = aggregate
         .as_ref()
@@ -199,9 +227,9 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
             if config.quarantine.unrouted == Unrouted::Accept {
                 detail += ", and has dropped it if no queue was bound (quarantine.unrouted)";
             }
-            let age_us = row.row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
+            let age_us = row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
             let is_old = config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros());
-            if is_old && row.row.id.is_none()
+            if is_old && row.id.is_none()
             {
                 detail += ", unless it was discarded more than quarantine.retention_days ago";
             }

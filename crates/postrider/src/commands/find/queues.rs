@@ -10,10 +10,11 @@ use super::Event;
 use crate::config::Config;
 use crate::http_client::queue_finder::{BoundQueue, QueueFinder};
 use crate::output::notice;
+use crate::output::shell::quoted;
 
 /// The destination of one message.
 #[derive(Serialize)]
-pub(super) struct Route {
+pub(in crate::commands) struct Route {
     pub(super) exchange: String,
     pub(super) routing_key: String,
     /// The queues whose bindings match now. Null without the management API.
@@ -24,7 +25,7 @@ pub(super) struct Route {
 }
 
 impl Route {
-    pub(super) fn new(exchange: &str, routing_key: &str) -> Self {
+    pub(in crate::commands) fn new(exchange: &str, routing_key: &str) -> Self {
         Self {
             exchange: exchange.to_owned(),
             routing_key: routing_key.to_owned(),
@@ -39,8 +40,21 @@ impl Route {
         Self { headers: Some(headers.collect()), ..Self::new(&message.exchange, message.routing_key()) }
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(in crate::commands) fn describe(&self) -> String {
         format!("exchange {:?}, routing key {:?}", self.exchange, self.routing_key)
+    }
+
+    /// Says how to give this route a queue.
+    pub(in crate::commands) fn binding_step(&self) -> String {
+        let key = quoted(&self.routing_key);
+        let command = match &*self.exchange {
+            "" => format!("declare the queue {key}"),
+            exchange => format!(
+                "bind a queue (postrider queue declare NAME --exchange {} --bind {key})",
+                quoted(exchange)
+            ),
+        };
+        format!("{command}, or correct rabbitmq.routing_key")
     }
 }
 

@@ -6,7 +6,8 @@ use std::fmt::Display;
 use postrider_postgres::Undelivered;
 
 use super::{Report, polls};
-use crate::health::LimitingAggregate;
+use crate::commands::find::Route;
+use crate::health::{Failing, LimitingAggregate};
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
 use crate::output::table::{self, escape, escape_lines, or_dash};
@@ -16,6 +17,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
     let bytes = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), table::bytes);
     let mut lines: Vec<(&str, String)> = Vec::new();
     match (&report.slot, &report.postgres_error) {
+        _ if report.is_before_init => {}
         (Some(slot), _) => {
             let user =
                 slot.active_pid.map_or_else(|| "inactive".to_owned(), |pid| format!("read by pid {pid}"));
@@ -43,6 +45,10 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         lines.push(("trouble", format!("{}: {}", trouble.what, trouble.why)));
         lines.extend(trouble.cure.iter().map(|cure| ("cure", cure.clone())));
     }
+    if report.is_before_init {
+        return render(&lines);
+    }
+    lines.extend(report.unread_slots.iter().map(|slot| ("warning", format!("{}: {}", slot.what, slot.why))));
     if let Some(quarantine) = &report.quarantine {
         lines.push(("quarantine", quarantine_summary(quarantine)));
     } else if let Some(error) = &report.quarantine_error {
@@ -53,6 +59,10 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
         (None, error) => lines.push(("relay", or_dash(error.as_ref()))),
     }
+    render(&lines)
+}
+
+fn render(lines: &[(&str, String)]) -> String {
     lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &colorize(name, value)).collect()
 }
 
@@ -77,7 +87,7 @@ fn colorize(name: &str, value: &str) -> String {
     // The value may contain text from a server.
     let value = escape_lines(value);
     match name {
-        "trouble" => color::error(&value),
+        "trouble" | "failing" => color::error(&value),
         "slot" | "source" if value.starts_with("unknown: ") => color::error(&value),
         "relay" | "broker" | "quarantine" => color::state(&value),
         _ => value,
@@ -112,6 +122,7 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         let remedies = paused.remedies(&relay.spilled.unwrap_or_default());
         lines.extend(remedies.into_iter().map(|remedy| ("cure", remedy)));
     }
+    lines.extend(relay.failing.iter().flat_map(failing_lines));
     lines.extend(relay.broker.clone().map(|broker| ("broker", broker)));
     if let Some(outstanding) = &relay.outstanding {
         let oldest =
@@ -145,6 +156,16 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
         lines.push(("retried", summary));
     }
     lines
+}
+
+/// Names an event that keeps failing, with its route.
+fn failing_lines(event: &Failing) -> Vec<(&'static str, String)> {
+    let aggregate = event.aggregate.as_ref().map_or_else(String::new, |name| format!(" of {name}"));
+    let route = event.route().map(|(exchange, key)| Route::new(exchange, key));
+    let place = route.as_ref().map_or_else(String::new, |route| format!(" ({})", route.describe()));
+    let what = format!("an event{aggregate} is not delivered because {}{place}", event.cause);
+    let cure = route.filter(|_| event.is_unrouted()).map(|route| ("cure", escape(&route.binding_step())));
+    [("failing", escape(&what))].into_iter().chain(cure).collect()
 }
 
 /// The spilled and the scheduled events, if there are any.
@@ -232,6 +253,8 @@ mod tests {
             trouble: None,
             gaps: Vec::new(),
             gap_summary: None,
+            unread_slots: Vec::new(),
+            is_before_init: false,
             quarantine: Some(Undelivered {
                 parked: 12,
                 released: 3,

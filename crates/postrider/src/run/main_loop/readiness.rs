@@ -7,7 +7,9 @@ use postrider_relay::{NotReadyReason, Snapshot};
 use tracing::warn;
 
 use super::{MainLoop, SessionState};
-use crate::health::{Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Undelivered, Waiting};
+use crate::health::{
+    Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Unacknowledged, Undelivered, Waiting,
+};
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
 
@@ -57,6 +59,11 @@ impl<S: EventSource> MainLoop<S> {
             self.health_state.set_waiting(waiting);
             self.health_state.set_paused(paused);
             self.health_state.set_stuck(stuck);
+            self.health_state.set_unacknowledged(Unacknowledged::of(
+                &self.relay,
+                &snapshot,
+                &self.source_identity,
+            ));
             self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
             let (relay, slot) = (Some(snapshot), self.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });

@@ -110,6 +110,7 @@ impl Settings {
         source::check_captured_numbers(&admin, target).await?;
         let inspection = monitor::check(&self, &admin).await?;
         let tables = inspection.poller().map(|poller| poller.followed_tables(target)).unwrap_or_default();
+        let source_identity = preflight::source_identity(&admin, Source::Polling).await?;
         let stream = PollStream::start(lease, self.polling.interval, tables.clone(), self.end).await?;
         info!(%holder, "this relay has the lease and polls {}", admin.endpoint());
 
@@ -119,7 +120,13 @@ impl Settings {
         let pinned = Settings { server: server.clone(), ..self };
         let monitor = Box::pin(monitor::run(pinned, admin.wait_until_superseded(), latest));
         let active = Active { stream, monitor, inspection, requested_check: None };
-        let session = Session { fence: Fence::Lease(holder), server, id_scope: IdScope::CommitTime, tables };
+        let session = Session {
+            fence: Fence::Lease(holder),
+            server,
+            id_scope: IdScope::CommitTime,
+            source_identity,
+            tables,
+        };
         Ok(Attempt::Connected(Box::new(active), Box::new(session)))
     }
 }

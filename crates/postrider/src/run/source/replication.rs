@@ -20,7 +20,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::internal::setup;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
-    SlotStream,
+    SlotStream, TableName,
 };
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::{sleep_until, timeout};
@@ -48,6 +48,12 @@ pub(crate) struct Replication {
     /// The same settings, restricted to the host and timeline of the latest session.
     session_server: Server,
     target: RelayTarget,
+    /// The same, with the tables that the latest session reads because `init` has added them.
+    session_target: RelayTarget,
+    /// The tables that `init` had announced when that session began.
+    announced: Vec<TableName>,
+    /// See [`build::mapping_hash`].
+    mapping_hash: String,
     report_every: Duration,
     stalled_after: Duration,
     driver: Arc<Driver>,
@@ -150,11 +156,14 @@ impl State {
 impl Replication {
     /// Creates the source. It connects when it is first polled.
     pub(crate) fn new(config: &Config, driver: Arc<Driver>) -> Result<Self, ConfigError> {
-        let server = build::server(config)?;
+        let (server, target) = (build::server(config)?, build::target(config)?);
         Ok(Self {
             session_server: server.clone(),
             server,
-            target: build::target(config)?,
+            session_target: target.clone(),
+            target,
+            announced: Vec::new(),
+            mapping_hash: build::mapping_hash(config),
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
             driver,

@@ -203,3 +203,29 @@ async fn costs_follow_the_work_and_not_the_age_of_the_database() -> Result<()> {
     unindexed.grow(Rows, 1, 60_000).await?;
     prune_without_an_index(&unindexed).await
 }
+
+/// Tenants usually have a schema each, with tables of the same name and their own sequences.
+#[tokio::test]
+async fn the_preview_of_erase_is_linear_in_the_number_of_schemas() -> Result<()> {
+    let server = start_server().await?;
+    let mut database = OldDatabase::new(&server, false).await?;
+    let (mut tables, mut buffers) = (vec!["postrider.outbox".to_owned()], Vec::new());
+    for tenants in [1..=25, 26..=100] {
+        for tenant in tenants {
+            let (table, publication) = (format!("tenant_{tenant}.outbox"), database.env.name());
+            let create = format!(
+                "create schema tenant_{tenant}; create table {table} (like postrider.outbox, number bigserial);
+                 alter publication {publication} add table {table}"
+            );
+            database.env.execute(&create).await?;
+            tables.push(table);
+        }
+        database.env.set("outbox.table", &tables.join(","));
+        database.env.execute("analyze").await?;
+        expect(&database.env.admin, "init", 0).await?;
+        let preview = async { expect(&database.env.admin, "erase --aggregate order/1", 2).await.map(drop) };
+        buffers.push(database.cost(preview).await?.buffers);
+    }
+    ensure!(buffers[1] <= buffers[0] * 5, "four times as many tables took {buffers:?} buffers");
+    Ok(())
+}

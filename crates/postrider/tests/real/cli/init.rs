@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::{Postgres, PostgresOptions, Scope, Sql, eventually};
+use testenv::{Postgres, PostgresOptions, Scope, Source, Sql, eventually};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
 use crate::support::{LIMIT, TestEnv, assert_no_secrets, expect};
@@ -49,17 +49,17 @@ async fn own_server(test: &str) -> Result<(Postgres, TestEnv)> {
 #[tokio::test]
 async fn init_creates_only_missing_objects() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("init twice").await?).await?;
-    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --verbose", 0).await?;
     assert_objects(&printed, &env, |_| "created");
     let identity = "select oid::text || (select created_at::text from postrider.relay) from pg_publication";
     let before = env.text(identity).await?;
     env.execute("alter table postrider.outbox add column more text").await?;
-    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --verbose", 0).await?;
     assert_objects(&printed, &env, |_| "present");
     assert_eq!(env.text(identity).await?, before);
 
     env.execute("drop table postrider.command cascade").await?;
-    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --verbose", 0).await?;
     let status = |object: &str| if object.contains("command") { "created" } else { "present" };
     assert_objects(&printed, &env, status);
     env.grant().await?;
@@ -74,6 +74,36 @@ async fn init_creates_only_missing_objects() -> Result<()> {
 }
 
 #[tokio::test]
+async fn init_prints_a_summary_and_earlier_commands_only_ask_for_it() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("init summary").await?).await?;
+    for (line, code) in
+        [("status", 0), ("run", 1), ("find --all", 1), ("quarantine list", 1), ("replay --all", 1)]
+    {
+        let (stdout, stderr) = expect(&env.admin, line, code).await?;
+        let answer = if line == "status" { stdout } else { stderr };
+        // A server that cannot stream says that first.
+        if Source::selected() == Source::Wal {
+            let last: Vec<_> = answer.lines().rev().take(2).collect();
+            ensure!(last[0].ends_with(" postrider init") && last[1].contains("is not set up"), "{answer}");
+        }
+    }
+    let summary =
+        async |line: &str| anyhow::Ok(expect(&env.admin, line, 0).await?.0.replace(env.name(), "NAME"));
+    let expected = |state: &str| {
+        format!(
+            "schema postrider: {state}\npolling triggers of NAME: {state}\noutbox: postrider.outbox\nnext: postrider run\n"
+        )
+    };
+    assert_eq!(summary("init --source polling").await?, expected("created"));
+    assert_eq!(summary("init").await?, expected("present"));
+    assert_eq!(summary("init --inbox").await?.lines().next(), Some("inbox in the schema postrider: created"));
+    env.execute("drop function postrider.emit").await?;
+    let printed = summary("init --roles").await?;
+    ensure!(printed.starts_with("schema postrider: updated\n") && printed.lines().count() == 5, "{printed}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn init_creates_a_working_inbox() -> Result<()> {
     let env = TestEnv::uninitialized(Scope::shared("init inbox").await?).await?;
     let (plan, _) = expect(&env.admin, "init --inbox --dry-run", 0).await?;
@@ -82,7 +112,7 @@ async fn init_creates_a_working_inbox() -> Result<()> {
         "{plan}"
     );
     ensure!(env.text("select count(*)::text from pg_namespace where nspname = 'postrider'").await? == "0");
-    let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --inbox --verbose", 0).await?;
     ensure!(printed.starts_with("schema postrider: created\ntable postrider.inbox: created\n"), "{printed}");
     ensure!(printed.ends_with("next: grant postrider_consumer to the role that your consumer logs in as\n"));
     ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "process");
@@ -97,7 +127,7 @@ async fn init_creates_a_working_inbox() -> Result<()> {
     ensure!(env.text(only_consumers).await? == "true");
 
     env.execute("drop function postrider.inbox_prune").await?;
-    let (printed, _) = expect(&env.admin, "init --inbox", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --inbox --verbose", 0).await?;
     let created: Vec<&str> = printed.lines().filter_map(|line| line.strip_suffix(": created")).collect();
     assert_eq!(created, ["function postrider.inbox_prune"]);
     ensure!(env.text("select postrider.inbox_claim('worker', 'E-42')").await? == "duplicate");
@@ -126,7 +156,7 @@ async fn dry_run_prints_equivalent_sql() -> Result<()> {
     let done = tokio::time::timeout(LIMIT, psql.wait_with_output()).await.context("wait for psql")??;
     let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
     ensure!(done.status.success(), "psql: {stderr}; it was fed:\n{printed}");
-    let (printed, _) = expect(&env.admin, "init", 0).await?;
+    let (printed, _) = expect(&env.admin, "init --verbose", 0).await?;
     assert_objects(&printed, &env, |_| "present");
     env.grant().await?;
     env.expect_delivery().await
@@ -160,7 +190,7 @@ async fn init_reports_blocking_transactions_and_times_out_cleanly() -> Result<()
     .await?;
 
     // On the second attempt, the blocking transaction commits while `init` waits.
-    let mut command = tokio::process::Command::from(env.admin.command(&["init"]));
+    let mut command = tokio::process::Command::from(env.admin.command(&["init", "--verbose"]));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut init = command.spawn().context("start init")?;
     let mut reports = BufReader::new(init.stderr.take().context("read its stderr")?).lines();

@@ -3,6 +3,7 @@
 mod decisions;
 mod erase;
 mod extended;
+mod failing_route;
 mod json;
 mod resend;
 mod selections;

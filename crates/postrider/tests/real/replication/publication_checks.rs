@@ -57,7 +57,7 @@ async fn printed_fixes_set_up_an_empty_database() -> Result<()> {
     env.grant().await?;
     env.execute("drop schema postrider cascade").await?;
 
-    let first = expect_fatal_error(&env.program, &["the schema postrider is incomplete"]).await?;
+    let first = expect_fatal_error(&env.program, &["is not set up for a relay"]).await?;
     assert_eq!(first.fixes, ["postrider init"]);
     let (printed, _) = expect(&env.admin, "init", 0).await?;
     assert!(printed.contains(": created") && !printed.contains(": present"), "{printed}");

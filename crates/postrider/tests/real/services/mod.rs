@@ -1,5 +1,6 @@
 //! Two services have their own outbox tables and relays in one database.
 
+mod changes;
 mod fixture;
 
 use anyhow::{Result, ensure};

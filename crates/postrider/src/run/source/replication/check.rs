@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::preflight::added_tables;
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
@@ -37,7 +38,7 @@ impl Replication {
             _ => return,
         };
         let (server, target, mut admin) =
-            (self.session_server.clone(), self.target.clone(), self.admin.take());
+            (self.session_server.clone(), self.session_target.clone(), self.admin.take());
         let driver = Arc::clone(&self.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
         let check = async move {
@@ -90,6 +91,12 @@ impl Replication {
         }
     }
 
+    /// Whether a new session would read other tables. None could start if a configured table has been renamed.
+    fn has_new_announcement(&self, inspection: &Inspection) -> bool {
+        added_tables::announced(inspection, &self.target, &self.mapping_hash) != self.announced
+            && inspection.check(&self.target).is_ok()
+    }
+
     pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
         self.running_check = None;
         self.admin = result.admin;
@@ -100,6 +107,7 @@ impl Replication {
             streaming.stream.on_checked(result.inspection.as_deref().ok());
         }
         let acknowledged = self.acknowledged();
+        let reads_added_tables = self.session_target.tables() != self.target.tables();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
         Some(match (&mut self.state, result.inspection) {
             (
@@ -115,6 +123,12 @@ impl Replication {
                 SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
             }
             (State::Blocked(_), Err(error @ Error::Outage(_))) if !error.is_session_over() => unreachable,
+            // The next session leaves out an added table that is the cause, and finds any other problem again.
+            (State::Streaming(_), Err(Error::Stop(problem)))
+                if reads_added_tables && problem.reason != Reason::SlotLost =>
+            {
+                self.restart(&problem.what)
+            }
             // The problem is fatal, the server was replaced, or another relay holds the lock.
             (State::Blocked(_), Err(error)) | (State::Streaming(_), Err(error @ Error::Stop(_))) => {
                 self.fail(error)
@@ -132,6 +146,9 @@ impl Replication {
                     Some(error) => self.fail(error),
                     None if self.backfill.is_none() && self.driver.is_due(&self.target, &inspection) => {
                         self.restart("pausing the stream to repair a gap")
+                    }
+                    None if self.has_new_announcement(&inspection) => {
+                        self.restart("init has changed the outbox tables, starting a new session")
                     }
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
                 }

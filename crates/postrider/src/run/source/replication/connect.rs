@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::TryFutureExt as _;
+use postrider_postgres::internal::preflight::added_tables;
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
@@ -58,6 +59,10 @@ pub(super) struct Connected {
     streaming: Streaming,
     backfill: Option<BackfillReader>,
     history: TimelineHistory,
+    /// See [`Replication::session_target`].
+    session_target: RelayTarget,
+    /// See [`Session::source_identity`].
+    source_identity: String,
     /// The stream skips what was committed before this position.
     start: Lsn,
     /// The server's state just before the stream started.
@@ -159,13 +164,18 @@ impl Replication {
         self.warn_if_synchronous(&inspection);
         let (target, report_every) = (self.target.clone(), self.report_every);
         let standbys = inspection.standbys.clone();
+        self.announced = added_tables::announced(&inspection, &target, &self.mapping_hash);
+        let announced = self.announced.clone();
         let connect = async move {
             let history = source::timeline_history(&admin, &target).await?;
             preflight::repair_earlier_restore(&admin, target.slot()).await?;
             let delivered = SlotStream::start_storing_positions(&admin, target.slot()).await?;
             // A backfill leaves the slot where it is.
             let start = if sends_backfill { Lsn(0) } else { delivered };
-            let stream = SlotStream::resume(&admin, &target, report_every, start).await?;
+            let source_identity = preflight::source_identity(&admin, Source::Wal).await?;
+            let session_target = added_tables::extend(&admin, &target, &announced).await?;
+            let stream = SlotStream::resume(&admin, &session_target, report_every, start).await?;
+            added_tables::finish_handover(&admin, &target, &inspection).await?;
             let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot()) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
@@ -174,6 +184,8 @@ impl Replication {
                 streaming,
                 backfill,
                 history,
+                session_target,
+                source_identity,
                 start,
                 inspection,
             })))
@@ -182,7 +194,17 @@ impl Replication {
     }
 
     fn on_connected(&mut self, connected: Connected) -> SourceEvent {
-        let Connected { admin, streaming, backfill, history, start, inspection } = connected;
+        let Connected {
+            admin,
+            streaming,
+            backfill,
+            history,
+            session_target,
+            source_identity,
+            start,
+            inspection,
+        } = connected;
+        self.session_target = session_target;
         let (walsender_pid, tables) = (streaming.stream.walsender_pid(), streaming.stream.followed_tables());
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.driver.on_session_start(Source::Wal);
@@ -202,6 +224,7 @@ impl Replication {
             fence: Fence::Walsender(walsender_pid),
             server: self.session_server.clone(),
             id_scope: IdScope::Cluster { system_identifier: inspection.system_identifier, history },
+            source_identity,
             tables,
         }))
     }

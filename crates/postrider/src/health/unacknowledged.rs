@@ -1,0 +1,29 @@
+//! The few events that keep a relay from acknowledging. `postrider find` concludes from them that the others are complete.
+
+use std::time::Duration;
+
+use postrider_relay::{Relay, Snapshot};
+use serde::{Deserialize, Serialize};
+
+/// Bounds the size of the status document.
+const EVENTS_MAX: usize = 200;
+/// The position of a relay whose events complete sooner is recent enough, so it need not visit them.
+const AGE_MIN: Duration = Duration::from_secs(1);
+
+/// Every event that was committed below `read` is delivered or stored, unless `ids` has the id of its outbox row.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Unacknowledged {
+    /// Identifies the server, the database and the source that `read` belongs to.
+    pub(crate) origin: String,
+    pub(crate) read: String,
+    pub(crate) ids: Vec<String>,
+}
+
+impl Unacknowledged {
+    pub(crate) fn of(relay: &Relay, snapshot: &Snapshot, origin: &str) -> Option<Self> {
+        snapshot.oldest.filter(|age| *age >= AGE_MIN)?;
+        let (read, ids) = relay.outstanding_ids(EVENTS_MAX)?;
+        let ids = ids.into_iter().map(str::to_owned).collect();
+        Some(Self { origin: origin.to_owned(), read: read.to_string(), ids })
+    }
+}
