@@ -8,6 +8,7 @@ mod compare;
 mod database;
 mod queues;
 mod races;
+mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -83,6 +84,8 @@ pub(super) struct Driver<'a> {
     clusters: &'a mut Clusters,
     setup: Setup,
     outbox: Outbox,
+    /// The name of the table that `add-table` has created.
+    second_table: Option<&'static str>,
     admin: Sql,
     writer: Sql,
     deployments: Vec<Deployment>,
@@ -124,8 +127,19 @@ impl<'a> Driver<'a> {
             });
         }
         let outbox = Outbox::of(&setup);
-        let (ids, traffic) = Default::default();
-        let mut driver = Self { clusters, setup, outbox, admin, writer, deployments, ids, traffic, patience };
+        let (ids, traffic, second_table) = Default::default();
+        let mut driver = Self {
+            clusters,
+            setup,
+            outbox,
+            second_table,
+            admin,
+            writer,
+            deployments,
+            ids,
+            traffic,
+            patience,
+        };
         match driver.setup.table {
             Table::Standard => {}
             Table::Own => driver.admin.batch_execute(OWN_TABLE).await?,
@@ -334,6 +348,9 @@ impl<'a> Driver<'a> {
                     self.switch(name).await?;
                 }
             }
+            DatabaseAction::AddTable | DatabaseAction::RenameTable | DatabaseAction::RemoveTable => {
+                Box::pin(self.change_tables(action, model)).await?;
+            }
             DatabaseAction::Restore => {
                 for &name in self.setup.relays() {
                     self.kill(name).await?;
@@ -347,6 +364,7 @@ impl<'a> Driver<'a> {
                 if self.setup.table == Table::Own {
                     self.admin.batch_execute(OWN_TABLE.split_once(';').unwrap_or_default().1).await?;
                 }
+                self.grant_second_table().await?;
                 for &name in self.setup.relays() {
                     self.start_relay(name, model, false).await?;
                 }

@@ -121,6 +121,8 @@ pub(super) struct Model {
     relays: Vec<Relay>,
     /// The database has been restored into another cluster.
     was_restored: bool,
+    /// The outbox has a second table, which receives only unrelated events.
+    has_second_table: bool,
     /// Outbox rows have been updated or rewritten, or the statistics that would show it are lost.
     may_have_changed_rows: bool,
     pub(super) report: Report,
@@ -138,6 +140,7 @@ impl Model {
             events: Events::new(),
             relays,
             was_restored: false,
+            has_second_table: false,
             may_have_changed_rows: false,
             report: Report::default(),
             touched: BTreeSet::new(),

@@ -146,6 +146,12 @@ words! {
         Restore = "restore",
         /// `init --source` with the other source, while the relays run.
         Switch = "switch-source",
+        /// Deploys a second outbox table as the Helm chart does: a migration, `init` beside the relays, and a handover.
+        AddTable = "add-table",
+        /// The same for a new name of that table.
+        RenameTable = "rename-table",
+        /// The same for a configuration without that table, which is then dropped.
+        RemoveTable = "remove-table",
     }
 }
 

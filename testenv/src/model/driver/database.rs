@@ -167,6 +167,18 @@ impl Outbox {
         self.insert(&ids, PROBE, PROBE, Shape::Plain, "null") + &self.delete(&ids)
     }
 
+    /// Like [`Self::probe`], for another table with the same columns.
+    pub(super) fn probe_in(self, table: &str, id: &str) -> String {
+        let (columns, first) = if self.is_own {
+            ("live, event_id, customer, kind, body", "true")
+        } else {
+            ("aggregate_type, id, aggregate_id, event_type, payload", "'order'")
+        };
+        format!(
+            "insert into {table} ({columns}) values ({first}, '{id}', '{PROBE}', '{PROBE}', '{{}}'); delete from {table}"
+        )
+    }
+
     pub(super) fn delete(self, ids: &[String]) -> String {
         format!("delete from {} where {} in ('{}')", self.table, self.id, ids.join("', '"))
     }

@@ -35,6 +35,16 @@ impl Model {
                 possible(self.relays.iter().all(Relay::is_caught_up) && (is_wal || !self.was_restored))?;
                 self.setup.source = if is_wal { Source::Polling } else { Source::Wal };
             }
+            DatabaseAction::AddTable | DatabaseAction::RenameTable | DatabaseAction::RemoveTable => {
+                possible(self.has_second_table == (action != DatabaseAction::AddTable))?;
+                // The step waits for the events of that table.
+                possible(self.relays.iter().all(Relay::is_caught_up))?;
+                self.has_second_table = action != DatabaseAction::RemoveTable;
+                for &name in self.setup.relays() {
+                    self.change_relay(RelayAction::Stop, name)?;
+                    self.change_relay(RelayAction::Start, name)?;
+                }
+            }
             DatabaseAction::Restore => {
                 self.was_restored = true;
                 for &name in self.setup.relays() {
