@@ -18,6 +18,7 @@ mod queue;
 mod recover;
 mod remap;
 mod replay;
+mod route;
 mod selection;
 mod setup_progress;
 mod slot;

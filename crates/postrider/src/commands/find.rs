@@ -10,7 +10,7 @@ use postrider_relay::Position;
 use serde::Serialize;
 
 use self::events::RowReader;
-pub(super) use self::queues::Route;
+use self::queues::Route;
 use super::status::local_relay_status;
 use super::{connect_to_relay, selection};
 use crate::cli::Find;

@@ -7,14 +7,14 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::Event;
+use crate::commands::route;
 use crate::config::Config;
 use crate::http_client::queue_finder::{BoundQueue, QueueFinder};
 use crate::output::notice;
-use crate::output::shell::quoted;
 
 /// The destination of one message.
 #[derive(Serialize)]
-pub(in crate::commands) struct Route {
+pub(super) struct Route {
     pub(super) exchange: String,
     pub(super) routing_key: String,
     /// The queues whose bindings match now. Null without the management API.
@@ -25,7 +25,7 @@ pub(in crate::commands) struct Route {
 }
 
 impl Route {
-    pub(in crate::commands) fn new(exchange: &str, routing_key: &str) -> Self {
+    pub(super) fn new(exchange: &str, routing_key: &str) -> Self {
         Self {
             exchange: exchange.to_owned(),
             routing_key: routing_key.to_owned(),
@@ -40,21 +40,12 @@ impl Route {
         Self { headers: Some(headers.collect()), ..Self::new(&message.exchange, message.routing_key()) }
     }
 
-    pub(in crate::commands) fn describe(&self) -> String {
-        format!("exchange {:?}, routing key {:?}", self.exchange, self.routing_key)
+    pub(super) fn describe(&self) -> String {
+        route::describe(&self.exchange, &self.routing_key)
     }
 
-    /// Says how to give this route a queue.
-    pub(in crate::commands) fn binding_step(&self) -> String {
-        let key = quoted(&self.routing_key);
-        let command = match &*self.exchange {
-            "" => format!("declare the queue {key}"),
-            exchange => format!(
-                "bind a queue (postrider queue declare NAME --exchange {} --bind {key})",
-                quoted(exchange)
-            ),
-        };
-        format!("{command}, or correct rabbitmq.routing_key")
+    pub(super) fn binding_step(&self) -> String {
+        route::binding_step(&self.exchange, &self.routing_key)
     }
 }
 

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use postrider_postgres::Undelivered;
 
 use super::{Report, polls};
-use crate::commands::find::Route;
+use crate::commands::route;
 use crate::health::{Failing, LimitingAggregate};
 use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
@@ -161,10 +161,11 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
 /// Names an event that keeps failing, with its route.
 fn failing_lines(event: &Failing) -> Vec<(&'static str, String)> {
     let aggregate = event.aggregate.as_ref().map_or_else(String::new, |name| format!(" of {name}"));
-    let route = event.route().map(|(exchange, key)| Route::new(exchange, key));
-    let place = route.as_ref().map_or_else(String::new, |route| format!(" ({})", route.describe()));
-    let what = format!("an event{aggregate} is not delivered because {}{place}", event.cause);
-    let cure = route.filter(|_| event.is_unrouted()).map(|route| ("cure", escape(&route.binding_step())));
+    let place = event.route().map(|(exchange, key)| format!(" ({})", route::describe(exchange, key)));
+    let what =
+        format!("an event{aggregate} is not delivered because {}{}", event.cause, place.unwrap_or_default());
+    let unbound = event.route().filter(|_| event.is_unrouted());
+    let cure = unbound.map(|(exchange, key)| ("cure", escape(&route::binding_step(exchange, key))));
     [("failing", escape(&what))].into_iter().chain(cure).collect()
 }
 

@@ -31,6 +31,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../quarantine/fired_timers.rs"),
     include_str!("../quarantine/timers.rs"),
     include_str!("../recovery/prune.rs"),
+    include_str!("../services/changes.rs"),
     include_str!("../services/mod.rs"),
     include_str!("../messages/local_times.rs"),
     include_str!("broker.rs"),

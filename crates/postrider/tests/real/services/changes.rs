@@ -115,6 +115,7 @@ async fn commands_name_the_slot_and_the_stored_events_of_a_former_relay() -> Res
     for line in ["status", "doctor"] {
         expect_notice(&tenant.admin, line, 0, &format!("no relay reads the slot {}", former.name)).await?;
     }
+    expect_notice(&tenant.admin, "doctor", 0, "PR-119").await?;
     let erase = "erase --aggregate customer/42 --yes";
     let (_, notices) = expect(&tenant.operator(), erase, 0).await?;
     ensure!(
