@@ -1,7 +1,10 @@
 //! TCP keepalives, which stop a gateway from forgetting an idle connection and reveal a peer that has disappeared.
 
 use std::io;
+#[cfg(unix)]
 use std::os::fd::AsFd;
+#[cfg(windows)]
+use std::os::windows::io::AsSocket as AsFd;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};

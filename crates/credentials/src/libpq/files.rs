@@ -1,7 +1,6 @@
 //! The connection service file (`~/.pg_service.conf`) and the password file (`~/.pgpass`).
 
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use super::error::{UrlError, invalid};
@@ -53,8 +52,12 @@ pub(super) fn apply_service(
 
 /// Returns the password of the first line that matches `key`: host, port, database and user.
 pub(super) fn find_password(path: &Path, key: [&str; 4]) -> Option<String> {
-    let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
-    if metadata.permissions().mode() & 0o077 != 0 {
+    if !path.is_file() {
+        return None;
+    }
+    // Like libpq, this does not check the permissions on Windows.
+    #[cfg(unix)]
+    if std::os::unix::fs::MetadataExt::mode(&path.metadata().ok()?) & 0o077 != 0 {
         tracing::warn!(
             "ignoring the password file {}, because other users can access it; run chmod 600 on it",
             path.display()

@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use nix::unistd::{User, geteuid};
-
 use super::error::UrlError;
 use super::hosts::{Host, hosts};
 use super::parameters::{Environment, Parameters, parameter_names};
@@ -36,8 +34,7 @@ impl Settings {
     }
 
     fn parse_in(text: &str, env: Environment<'_>) -> Result<Self, UrlError> {
-        let account = || User::from_uid(geteuid()).ok().flatten();
-        let home = env("HOME").map(PathBuf::from).or_else(|| Some(account()?.dir));
+        let home = env("HOME").map(PathBuf::from).or_else(|| Some(account()?.home));
         let mut parameters = Parameters::default();
         // If the string repeats a parameter, the last value wins.
         for (name, value) in syntax::parse(text)?.iter().rev() {
@@ -97,6 +94,23 @@ impl Settings {
             .map(str::to_owned)
             .or_else(|| files::find_password(self.password_file.as_ref()?, key))
     }
+}
+
+/// The operating system's user.
+struct Account {
+    name: String,
+    home: PathBuf,
+}
+
+#[cfg(unix)]
+fn account() -> Option<Account> {
+    let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).ok()??;
+    Some(Account { name: user.name, home: user.dir })
+}
+
+#[cfg(windows)]
+fn account() -> Option<Account> {
+    Some(Account { name: std::env::var("USERNAME").ok()?, home: std::env::home_dir()? })
 }
 
 #[cfg(test)]

@@ -105,7 +105,8 @@ pub(crate) fn client_config(settings: &Settings, host: &Host) -> Config {
     match host {
         Host::Tcp(name, Some(address), port) => config.host(name).hostaddr(*address).port(*port),
         Host::Tcp(name, None, port) => config.host(name).port(*port),
-        Host::Unix(folder, port) => config.host_path(folder).port(*port),
+        // On Unix, the driver takes a host that begins with a slash for the directory of a socket.
+        Host::Unix(folder, port) => config.host(folder.to_string_lossy()).port(*port),
     };
     let keepalive = postrider_credentials::internal::Keepalive::from_settings(settings);
     config.user(&settings.user).dbname(&settings.database).keepalives(keepalive.enabled);
