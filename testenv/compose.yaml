@@ -1,5 +1,4 @@
 # The pair of servers that tests share where none are installed: `cargo xtask test` starts and stops it.
-name: postrider-test
 services:
   postgres:
     image: postgres:17

@@ -3,13 +3,14 @@
 mod bench;
 mod checks;
 mod dist;
+mod help;
 mod scenarios;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub use bench::{BenchArgs, HttpLoadArgs, Other, PublisherArgs};
 pub use checks::{FuzzArgs, MutantsArgs, TestArgs};
@@ -30,6 +31,14 @@ pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub task: Task,
+}
+
+impl Cli {
+    /// Parses the command line of this process. Exits after a usage error or a request for help.
+    pub fn from_command_line() -> Self {
+        let matches = help::group_commands(Self::command()).get_matches();
+        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+    }
 }
 
 /// The arguments of a command that may have to install packages.
@@ -53,7 +62,7 @@ pub enum Task {
     Test(TestArgs),
     /// Run the first two test tiers without prompts (the same as `test --all --no-weekly --yes`)
     Ci,
-    /// Install the system packages that the tests need
+    /// Install the servers, and as root on Debian or Ubuntu the tools of the second tier
     Install(Consent),
     /// Keep PostgreSQL and RabbitMQ running for later test runs
     Servers(Consent),

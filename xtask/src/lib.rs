@@ -2,7 +2,7 @@
 //!
 //! | Package | Commands |
 //! | --- | --- |
-//! | `xtask` | Parses every command line, and runs the commands that only start another tool, such as `slot` |
+//! | `xtask` | Parses every command line, provides the servers, and runs the commands that only start another tool, such as `slot` |
 //! | `xtask-demo` | `demo` |
 //! | `xtask-tidy` | `tidy` |
 //! | `xtask-tasks` | The test runner, the scenarios, the benchmarks and the packaging |

@@ -4,30 +4,34 @@ mod audit;
 mod fuzz;
 mod mutants;
 mod program;
+mod setup;
 mod slot;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::Parser as _;
 use xtask::cli::{self, Cli, Task};
 use xtask::workspace;
 
 fn main() -> ExitCode {
-    cli::finish(run(&Cli::parse()).map(|()| ExitCode::SUCCESS))
+    cli::finish(run(&Cli::from_command_line()).map(|()| ExitCode::SUCCESS))
 }
 
 fn run(cli: &Cli) -> Result<()> {
     let root = &workspace::root()?;
-    let servers = cli.servers.as_deref();
+    if let Some(servers) = &cli.servers {
+        program::select_servers(servers)?;
+    }
+    setup::provide(&cli.task)?;
     match &cli.task {
         Task::Slot { arguments } => slot::run(root, arguments),
+        Task::Install(_) => Ok(()),
         Task::Audit => audit::run(root),
         Task::Fuzz(arguments) => fuzz::run(root, arguments),
         Task::Mutants(arguments) => mutants::run(root, arguments),
-        Task::Demo(_) => program::DEMO.run(root, servers),
-        Task::Tidy => program::TIDY.run(root, servers),
-        Task::Bench(_) => program::BENCHMARKS.run(root, servers),
-        _ => program::TASKS.run(root, servers),
+        Task::Demo(_) => program::DEMO.run(root),
+        Task::Tidy => program::TIDY.run(root),
+        Task::Bench(_) => program::BENCHMARKS.run(root),
+        _ => program::TASKS.run(root),
     }
 }

@@ -4,6 +4,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Error, Result, ensure};
+use provision::versions;
 use xtask::workspace;
 
 /// A binary of this workspace and the way to build it.
@@ -37,8 +38,8 @@ pub(crate) const BENCHMARKS: Program = Program {
 };
 
 impl Program {
-    /// Builds the program and replaces this process with it. `servers` is the value of `--servers`.
-    pub(crate) fn run(&self, root: &Path, servers: Option<&str>) -> Result<()> {
+    /// Builds the program and replaces this process with it.
+    pub(crate) fn run(&self, root: &Path) -> Result<()> {
         let release = self.release || !cfg!(debug_assertions);
         let mut cargo = workspace::cargo();
         cargo.arg("build").args(self.packages).args(["--bin", self.name]).current_dir(root);
@@ -49,9 +50,29 @@ impl Program {
         let target = own.ancestors().nth(2).context("find the target directory")?;
         let mut program =
             workspace::command(target.join(if release { "release" } else { "debug" }).join(self.name));
-        program.args(std::env::args_os().skip(1)).envs(servers.map(|servers| ("TESTENV_SERVERS", servers)));
+        program.args(std::env::args_os().skip(1));
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_users_setting(&name.to_string_lossy())) {
+            program.env_remove(name);
+        }
         Err(Error::new(program.exec()).context(format!("start {}", self.name)))
     }
+}
+
+/// Whether a variable would configure the relay, a client library or a program of PostgreSQL that a test starts.
+fn is_users_setting(name: &str) -> bool {
+    let prefixes = ["PG", "PSQL", "POSTRIDER_", "OTEL_"];
+    // This one sets the size of the fault tests.
+    name != "POSTRIDER_FAULTS" && prefixes.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Puts the value of `--servers` into the environment. Safe Rust can do that only by starting this program again.
+pub(crate) fn select_servers(servers: &str) -> Result<()> {
+    if std::env::var_os(versions::VARIABLE).is_some_and(|selected| selected == servers) {
+        return Ok(());
+    }
+    let mut xtask = workspace::command(std::env::current_exe().context("find the xtask binary")?);
+    xtask.args(std::env::args_os().skip(1)).env(versions::VARIABLE, servers);
+    Err(Error::new(xtask.exec()).context("start xtask"))
 }
 
 #[cfg(test)]

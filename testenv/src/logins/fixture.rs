@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 
 use super::LIMIT;
+use crate::install::temporary;
 use crate::process::seed;
 use crate::relay::{Program, Relay};
 use crate::tls::authority::{Authority, CertificateSpec, Identity, KeyKind, Validity};
@@ -56,7 +57,7 @@ impl Fixture {
         // Grant only the permissions that the manual requires.
         let exchange = format!("^{}$", env.name());
         rabbitmq.ctl().set_permissions("/", ROLE, [&exchange, &exchange, "^$"]).await?;
-        let folder = std::env::temp_dir().join(format!("postrider-logins-{:016x}", seed::random()));
+        let folder = temporary::folder().join(format!("postrider-logins-{:016x}", seed::random()));
         std::fs::create_dir(&folder).with_context(|| format!("create {}", folder.display()))?;
         let sql = postgres.connect(env.name()).await?;
         let authority = Authority::root("The relay's authority")?;

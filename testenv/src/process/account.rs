@@ -33,6 +33,11 @@ impl Account {
         Self(None)
     }
 
+    /// Whether this is another user than the current one.
+    pub fn is_other_user(self) -> bool {
+        self.0.is_some()
+    }
+
     /// Makes `command` run as this user.
     pub fn run(self, command: &mut Command) {
         if let Self(Some((uid, gid))) = self {

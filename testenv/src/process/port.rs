@@ -14,6 +14,7 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::Uid;
 use socket2::{Domain, Socket, Type};
 
+use crate::install::temporary;
 use crate::process::seed;
 
 const RANGE: RangeInclusive<u16> = 20_000..=31_999;
@@ -30,7 +31,7 @@ pub struct Port {
 impl Port {
     /// Claims a free port.
     pub fn free() -> Result<Self> {
-        let folder = std::env::temp_dir().join(format!("postrider-ports-{}", Uid::effective()));
+        let folder = temporary::folder().join(format!("postrider-ports-{}", Uid::effective()));
         fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
         let mut choice = Rng::with_seed(seed::random());
         for _ in 0..TRIES {

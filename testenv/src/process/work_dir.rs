@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
+use crate::install::temporary;
 use crate::process::account::Account;
 use crate::process::guard::Guard;
 use crate::process::seed;
@@ -21,7 +22,7 @@ pub struct WorkDir {
 impl WorkDir {
     /// Creates a directory that is named after `kind` and owned by `account`.
     pub fn create(kind: &str, account: Account) -> Result<Self> {
-        Self::create_in(&std::env::temp_dir(), kind, account)
+        Self::create_in(&temporary::folder(), kind, account)
     }
 
     /// Like [`Self::create`], but in `parent` instead of the system's temporary directory.

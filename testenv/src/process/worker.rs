@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::install::temporary;
 use crate::process::guard::Guard;
 use crate::process::log::Log;
 use crate::process::seed;
@@ -23,7 +24,7 @@ pub struct Worker {
 impl Worker {
     /// Starts `command` in an empty temporary directory.
     pub fn start(mut command: Command) -> Result<Self> {
-        let folder = std::env::temp_dir().join(format!("postrider-worker-{:016x}", seed::random()));
+        let folder = temporary::folder().join(format!("postrider-worker-{:016x}", seed::random()));
         std::fs::create_dir(&folder).with_context(|| format!("create {}", folder.display()))?;
         let mut guard = Guard::start(&folder)?;
         command.current_dir(&folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

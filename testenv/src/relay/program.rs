@@ -10,15 +10,18 @@ use anyhow::{Context as _, Result, bail};
 use tokio::time::timeout;
 
 use super::Relay;
+use crate::install::temporary;
 use crate::process::guard::Guard;
 use crate::process::log::Log;
 use crate::process::seed;
 use crate::source::Source;
 
 const PREFIX: &str = "POSTRIDER_";
+/// The variables that the binary inherits. None of them configures it.
+const INHERITED: [&str; 5] = ["PATH", "TMPDIR", "LD_LIBRARY_PATH", "LLVM_PROFILE_FILE", "RUST_BACKTRACE"];
 const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 
-/// The `postrider` binary with a configuration. Inherited `POSTRIDER_*` variables are removed.
+/// The `postrider` binary with a configuration. It ignores the user's variables and home directory.
 #[derive(Clone, Debug)]
 pub struct Program {
     path: PathBuf,
@@ -73,7 +76,7 @@ impl Program {
 
     /// Starts any long-running command in the background.
     pub fn start(&self, arguments: &[&str]) -> Result<Relay> {
-        let folder = std::env::temp_dir().join(format!("postrider-relay-{:016x}", seed::random()));
+        let folder = temporary::folder().join(format!("postrider-relay-{:016x}", seed::random()));
         std::fs::create_dir(&folder).with_context(|| format!("create {}", folder.display()))?;
         let mut guard = Guard::start(&folder)?;
         let mut command = self.command(arguments);
@@ -110,10 +113,12 @@ impl Program {
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.path);
         for (name, _) in std::env::vars_os() {
-            if name.to_str().is_some_and(|name| name.starts_with(PREFIX)) {
+            if !INHERITED.iter().any(|inherited| name == *inherited) {
                 command.env_remove(name);
             }
         }
+        // Without this variable, the relay would look up the user's home directory, and read libpq's files there.
+        command.env("HOME", "/nonexistent");
         command.envs(&self.environment).args(&self.arguments).args(arguments);
         if arguments.first() == Some(&"init")
             && !arguments.iter().any(|flag| ["--source", "--inbox"].contains(flag))

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
+use crate::lack;
+
 /// The unit of CPU times in `/proc` (`USER_HZ` is 100).
 const TICK: Duration = Duration::from_millis(10);
 
@@ -22,6 +24,7 @@ pub struct Usage {
 impl Usage {
     /// Reads the usage of process `pid`.
     pub fn of(pid: u32) -> Result<Self> {
+        lack::require_linux("/proc")?;
         let read = |name| {
             let path = format!("/proc/{pid}/{name}");
             fs::read_to_string(&path).with_context(|| format!("read {path}"))
@@ -52,6 +55,7 @@ impl Usage {
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn reads_the_usage_of_this_process() {
         let usage = Usage::of(std::process::id()).unwrap();

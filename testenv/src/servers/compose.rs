@@ -1,11 +1,10 @@
-//! Runs the shared servers with Docker Compose when none are installed. Fault tests cannot use them.
+//! Runs the shared servers with Docker Compose when none are installed. No test may break them.
 
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::install::binaries;
 use crate::servers::addresses::Addresses;
 use crate::servers::rabbitmq::ctl::Ctl;
 
@@ -38,20 +37,12 @@ impl Drop for Compose {
     }
 }
 
-/// Whether Docker Compose is installed and a Docker engine is running.
-pub(crate) fn usable() -> bool {
-    let succeeds = |arguments: &[&str]| {
-        let done = Command::new("docker").args(arguments).stdin(Stdio::null()).output();
-        done.is_ok_and(|done| done.status.success())
-    };
-    binaries::on_path("docker") && succeeds(&["compose", "version"]) && succeeds(&["info"])
-}
-
 fn compose(arguments: &[&str]) -> Result<Output> {
     let line = format!("docker compose {}", arguments.join(" "));
     eprintln!("+ {line}");
     let mut docker = Command::new("docker")
-        .args(["compose", "--file", "-"])
+        // Otherwise COMPOSE_PROJECT_NAME could select a project of the user, whose volumes `down` would remove.
+        .args(["compose", "--project-name", "postrider-test", "--file", "-"])
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use nix::sys::statvfs::statvfs;
 
+use crate::install::temporary;
+
 /// The environment variable that turns the savings on, with the value `1`.
 pub const VARIABLE: &str = "TESTENV_ECONOMY";
 
@@ -28,7 +30,7 @@ pub(crate) fn parent_folder() -> PathBuf {
     let has_room = statvfs(MEMORY_FOLDER).is_ok_and(|space| {
         u128::from(space.blocks_available()) * u128::from(space.fragment_size()) >= ROOM_BYTES.into()
     });
-    if is_on() && has_room { MEMORY_FOLDER.into() } else { std::env::temp_dir() }
+    if is_on() && has_room { MEMORY_FOLDER.into() } else { temporary::folder() }
 }
 
 /// An environment variable for the PostgreSQL server.

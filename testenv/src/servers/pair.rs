@@ -13,6 +13,7 @@ use nix::unistd::Uid;
 use tokio::sync::OnceCell;
 
 use crate::eventually;
+use crate::install::temporary;
 use crate::servers::addresses::Addresses;
 use crate::servers::postgres::{Postgres, PostgresOptions};
 use crate::servers::rabbitmq::{RabbitMq, RabbitMqOptions};
@@ -103,7 +104,7 @@ impl Turn {
     /// Takes a permit if one is available.
     pub fn free() -> Result<Option<Self>> {
         for number in 0..turns() {
-            let path = std::env::temp_dir().join(format!("postrider-turn-{}-{number}", Uid::effective()));
+            let path = temporary::folder().join(format!("postrider-turn-{}-{number}", Uid::effective()));
             let file = OpenOptions::new().create(true).append(true).open(&path);
             let file = file.context("open the turn's lock")?;
             if let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) {

@@ -322,6 +322,8 @@ impl RabbitMq {
             .env("RABBITMQ_PLUGINS_EXPAND_DIR", self.work_dir.subfolder("expanded")?)
             .env("RABBITMQ_PID_FILE", folder.join("pid"))
             .env("RABBITMQ_CONFIG_FILE", folder.join("rabbitmq.conf"))
+            // By default the node also reads /etc/rabbitmq/conf.d.
+            .env("RABBITMQ_CONFIG_FILES", self.work_dir.subfolder("conf.d")?)
             .env("RABBITMQ_ADVANCED_CONFIG_FILE", folder.join("no-advanced.config"))
             .env("RABBITMQ_ENABLED_PLUGINS_FILE", folder.join("enabled_plugins"))
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", ERL_ARGUMENTS)

@@ -169,6 +169,7 @@ fn make_key(kind: KeyKind) -> Result<(KeyPair, String)> {
 }
 
 fn openssl(arguments: &[&str], input: &str) -> Result<String> {
+    crate::lack::require_program("openssl")?;
     let mut openssl = Command::new("openssl")
         .args(arguments)
         .stdin(Stdio::piped())

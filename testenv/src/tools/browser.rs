@@ -1,7 +1,6 @@
 //! Headless Chromium, controlled through chromedriver with the W3C `WebDriver` and Chrome `DevTools`
 //! protocols.
 
-use std::fs;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -149,14 +148,4 @@ impl Browser {
         ensure!(answer.status == 200, "{what}: {}", response["value"]["message"]);
         Ok(response["value"].take())
     }
-}
-
-/// The Debian packages to install for browser tests. Ubuntu ships Chromium only as a snap, so nothing is
-/// installed there.
-pub(crate) fn missing() -> Vec<&'static str> {
-    let system = fs::read_to_string("/etc/os-release").unwrap_or_default();
-    if binaries::on_path("chromedriver") || !system.lines().any(|line| line == "ID=debian") {
-        return Vec::new();
-    }
-    vec!["chromium", "chromium-driver"]
 }

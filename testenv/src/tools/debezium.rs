@@ -12,6 +12,7 @@ use nix::unistd::Uid;
 
 use crate::install::binaries;
 use crate::install::lock::Lock;
+use crate::install::temporary;
 use crate::servers::postgres::{SUPERUSER, SUPERUSER_PASSWORD};
 use crate::{Pair, Worker};
 
@@ -75,7 +76,7 @@ impl Debezium {
     /// Downloads the dependencies and compiles the program unless it is cached. This call blocks.
     pub fn build() -> Result<Self> {
         let us = Uid::effective();
-        let folder = std::env::temp_dir().join(format!("postrider-debezium-{us}"));
+        let folder = temporary::folder().join(format!("postrider-debezium-{us}"));
         let _lock = Lock::take("postrider-debezium")?;
         let wanted = [POM, PROGRAM].concat();
         if folder.is_dir() {

@@ -5,10 +5,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 
+use crate::install::EXPORTER;
 use crate::process::{Account, Daemon, WorkDir};
-
-/// The name of both the program and its Debian package.
-pub(crate) const PROGRAM: &str = "prometheus-postgres-exporter";
 
 /// A running exporter.
 #[derive(Debug)]
@@ -22,7 +20,7 @@ impl Exporter {
         let work_dir = WorkDir::create("exporter", Account::find("prometheus")?)?;
         let text = std::fs::read_to_string(queries).with_context(|| format!("read {}", queries.display()))?;
         let queries = work_dir.write("queries.yml", &text)?;
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(EXPORTER);
         command
             .args(["--disable-default-metrics", "--disable-settings-metrics"])
             // This collector measures the files of every database at each scrape.

@@ -182,3 +182,17 @@ async fn tls_is_required_and_trusted_by_its_authority() -> Result<()> {
     assert!(!psql("disable")?);
     Ok(())
 }
+
+#[tokio::test]
+async fn unpacked_packages_of_the_distribution_run() -> Result<()> {
+    let unpacked = tokio::task::spawn_blocking(install::distribution::servers).await??;
+    let postgres = PostgresOptions { bin: Some(unpacked.postgres.clone()), ..PostgresOptions::default() };
+    let rabbitmq = RabbitMqOptions { bin: Some(unpacked.rabbitmq), ..RabbitMqOptions::default() };
+    let pair = Pair::private(postgres, rabbitmq).await?;
+    let sql = pair.postgres.connect("postgres").await?;
+    let bin: String = sql.query_one("select setting from pg_config where name = 'BINDIR'", &[]).await?.get(0);
+    assert_eq!(Path::new(&bin), unpacked.postgres.canonicalize()?);
+    let erlang = pair.rabbitmq.ctl().eval("code:root_dir().").await?;
+    assert!(erlang.contains("postrider-debian"), "{erlang}");
+    Ok(())
+}

@@ -14,6 +14,7 @@ use testenv::{Addresses, LIMIT, Pair, PostgresOptions, RabbitMqOptions, Source, 
 pub const SLOT: &str = "postrider";
 const EXCHANGE: &str = "postrider";
 const DATABASE: &str = "shop";
+const ROLES: &str = include_str!("../../../sql/roles.sql");
 
 /// The shop connects as an unprivileged role that may write events.
 const SHOP_ROLE: &str = "
@@ -45,7 +46,7 @@ enum Running {
 
 impl Fixture {
     /// Starts the servers, runs `postrider init`, and creates the roles and a queue.
-    pub async fn new(root: &Path, binary: &Path, servers: Servers, source: Source) -> Result<Self> {
+    pub async fn new(binary: &Path, servers: Servers, source: Source) -> Result<Self> {
         eprintln!("servers: starting a private Postgres and a private RabbitMQ");
         let (servers, addresses) = match servers {
             Servers::Installed => {
@@ -76,11 +77,11 @@ impl Fixture {
             admin_url: addresses.admin_url(DATABASE),
             _servers: servers,
         };
-        fixture.create_schema(root).await?;
+        fixture.create_schema().await?;
         Ok(fixture)
     }
 
-    async fn create_schema(&self, root: &Path) -> Result<()> {
+    async fn create_schema(&self) -> Result<()> {
         let init = self
             .program
             .clone()
@@ -90,9 +91,8 @@ impl Fixture {
         for line in init.lines() {
             eprintln!("postrider init: {line}");
         }
-        let roles = std::fs::read_to_string(root.join("sql/roles.sql")).context("read sql/roles.sql")?;
         let sql = self.admin().await?;
-        sql.batch_execute(&roles).await.context("run sql/roles.sql")?;
+        sql.batch_execute(ROLES).await.context("run sql/roles.sql")?;
         create_shop(&sql).await?;
         sql.batch_execute(SHOP_ROLE).await.context("create the shop's role")
     }

@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser as _;
 use testenv::consumer::Consumer;
-use testenv::install::interactive;
 use testenv::oracle::{Slot, Truth, Verdict, judge};
 use testenv::relay::Relay;
 use testenv::writer::{Load, Writer};
-use testenv::{Source, Sql};
+use testenv::{Source, Sql, install};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_postgres::Row;
 use xtask::cli::{self, Cli, Task};
@@ -38,9 +37,9 @@ async fn main() -> ExitCode {
 
 async fn run(task: Task) -> Result<()> {
     let Task::Demo(arguments) = task else { bail!("run this command here: start it with `cargo xtask`") };
-    let servers = interactive::servers(arguments.yes)?;
-    let (root, binary) = (workspace::root()?, workspace::relay_binary()?);
-    let fixture = Fixture::new(&root, &binary, servers, arguments.source.parse()?).await?;
+    let servers = install::available_servers()?;
+    let binary = workspace::relay_binary()?;
+    let fixture = Fixture::new(&binary, servers, arguments.source.parse()?).await?;
     let sql = fixture.admin().await?;
     let consumer = Consumer::start(&fixture.queue).await?;
     let mut relay = fixture.start_relay().await?;

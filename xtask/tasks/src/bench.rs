@@ -20,8 +20,7 @@ mod waiting;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::QueueKind;
-use testenv::install::Servers;
-use testenv::install::interactive;
+use testenv::install::{self, Servers};
 use xtask::cli::{BenchArgs, Other};
 
 use backlog::Case;
@@ -36,7 +35,7 @@ fn steady_loads(arguments: &BenchArgs) -> impl Iterator<Item = Steady> {
 }
 
 pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
-    let servers = interactive::servers(arguments.yes)?;
+    let servers = install::available_servers()?;
     ensure!(
         servers == Servers::Installed,
         "measure: the servers must run on this machine, not in a container"

@@ -14,9 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::Parser as _;
-use testenv::Versions;
-use testenv::install::interactive;
-use xtask::cli::{self, Cli, Consent, Task, TestArgs};
+use xtask::cli::{self, Cli, Task, TestArgs};
 use xtask::workspace;
 
 use generate::{corpus, dashboard, picture};
@@ -28,41 +26,43 @@ async fn main() -> ExitCode {
 }
 
 async fn run(task: Task) -> Result<ExitCode> {
-    // Report an invalid choice of servers before any work starts.
-    Versions::selected()?;
     let root = &workspace::root()?;
     match task {
-        Task::Shop(Consent { yes }) => shop::run(root, yes).await?,
+        Task::Shop(_) => shop::run(root).await?,
         Task::Check => return test::check(root),
         Task::Test(arguments) => return test::run(root, arguments).await,
         Task::Ci => {
-            let both_tiers = TestArgs { all: true, no_weekly: true, yes: true, ..TestArgs::default() };
+            let both_tiers = TestArgs { all: true, no_weekly: true, ..TestArgs::default() };
             return test::run(root, both_tiers).await;
         }
-        Task::Install(Consent { yes }) => _ = interactive::servers_and_languages(yes)?,
-        Task::Servers(Consent { yes }) => servers::run(yes).await?,
+        Task::Servers(_) => servers::run().await?,
         Task::Book => println!("{}", book::build(root)?.display()),
         Task::Semver => semver::check(root)?,
         Task::HttpLoad(arguments) => bench::http_load::run(root, arguments).await?,
         Task::Logins => logins::run(root).await?,
-        Task::Picture(Consent { yes }) => picture::take(root, yes).await?,
+        Task::Picture(_) => picture::take(root).await?,
         Task::Corpus => corpus::record().await?,
         Task::Chaos(arguments) => chaos::run(root, arguments).await?,
         Task::Model(arguments) => model::run(root, arguments).await?,
         Task::Failover(arguments) => failover::run(root, arguments).await?,
         Task::Interop(arguments) => {
-            let yes = arguments.yes;
             if let Some(tests) = interop::run(root, arguments).await? {
                 let cargo = tests.iter().map(Into::into).collect();
-                return test::run(root, TestArgs { yes, cargo, ..TestArgs::default() }).await;
+                return test::run(root, TestArgs { cargo, ..TestArgs::default() }).await;
             }
         }
         Task::Dist(arguments) => dist::run(root, arguments)?,
-        Task::Alerts(Consent { yes }) => alerts::run(root, yes).await?,
+        Task::Alerts(_) => alerts::run(root).await?,
         Task::Dashboard { schema } => dashboard::write(root, schema)?,
         Task::Bench(arguments) => bench::run(arguments).await?,
         Task::BenchPublisher(arguments) => bench::publisher::run(arguments).await?,
-        Task::Demo(_) | Task::Tidy | Task::Slot { .. } | Task::Audit | Task::Mutants(_) | Task::Fuzz(_) => {
+        Task::Demo(_)
+        | Task::Install(_)
+        | Task::Tidy
+        | Task::Slot { .. }
+        | Task::Audit
+        | Task::Mutants(_)
+        | Task::Fuzz(_) => {
             bail!("run this command here: start it with `cargo xtask`");
         }
     }

@@ -1,12 +1,10 @@
 //! `cargo xtask servers`: keeps one pair of servers running, so that test runs do not have to start their own.
 
 use anyhow::{Context as _, Result};
-use testenv::install::interactive;
 use testenv::process::{Account, WorkDir};
 use testenv::{Pair, pair};
 
-pub(crate) async fn run(yes: bool) -> Result<()> {
-    interactive::servers(yes)?;
+pub(crate) async fn run() -> Result<()> {
     let servers = Pair::for_sharing().await?;
     let work_dir = WorkDir::create("servers", Account::current())?;
     let addresses = work_dir.folder().join("addresses.json");

@@ -2,6 +2,7 @@
 
 mod binaries;
 mod checks;
+mod demo;
 mod features;
 mod libtest;
 mod plan;
@@ -15,8 +16,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use testenv::compose::Compose;
-use testenv::install::Servers;
-use testenv::install::interactive;
+use testenv::install::{self, Servers};
 use testenv::process::{Account, WorkDir};
 use testenv::{Source, Versions, pair};
 use tokio::runtime::Handle;
@@ -29,7 +29,6 @@ use plan::Selection;
 use report::Report;
 
 pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
-    let report = Report::new();
     let selection = Selection {
         first_tier: arguments.all || !(arguments.extended || arguments.weekly),
         second_tier: arguments.all || arguments.extended,
@@ -53,11 +52,8 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let servers = if selection.needs_all_tools() || !arguments.cargo.is_empty() {
-        interactive::servers_and_languages(arguments.yes)?
-    } else {
-        interactive::servers(arguments.yes)?
-    };
+    let report = report(selection.needs_all_tools());
+    let servers = install::available_servers()?;
     let containers = (servers == Servers::Compose).then(Containers::start).transpose()?;
     let shared_pair = containers.as_ref().map(|containers| containers.addresses.as_path());
     if !arguments.cargo.is_empty() {
@@ -66,12 +62,6 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
         cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
         libtest::run_cargo_test(cargo, &report)?;
         return Ok(report.finish());
-    }
-    if selection.needs_all_tools() && selection.filters.is_empty() {
-        // Install these now, so that a missing micromamba is reported once and before the build.
-        let current: Versions = "current".parse()?;
-        current.postgres_bin()?;
-        current.rabbitmq_bin()?;
     }
 
     let binaries = binaries::build(root, targets)?;
@@ -100,7 +90,7 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
 
 /// `cargo xtask check`: runs the quick checks, and the first-tier tests that need no server.
 pub(crate) fn check(root: &Path) -> Result<ExitCode> {
-    let report = Report::new();
+    let report = report(false);
     let selection = Selection {
         first_tier: true,
         second_tier: false,
@@ -114,6 +104,12 @@ pub(crate) fn check(root: &Path) -> Result<ExitCode> {
     let run_checks = || runtime.block_on(checks::run(root, &checks, &report));
     workers::run(plan::jobs(&binaries, &selection, workers::count()), None, &report, run_checks);
     Ok(report.finish())
+}
+
+/// In CI, a test that cannot run is a failure. `.ci/run` is recognized by its second tier, and workflows by a variable.
+fn report(needs_all_tools: bool) -> Report {
+    let is_ci = needs_all_tools || std::env::var_os("CI").is_some_and(|ci| !ci.is_empty());
+    if is_ci { Report::new() } else { Report::lenient() }
 }
 
 /// The servers in Docker Compose, and a file with their addresses for the test processes.

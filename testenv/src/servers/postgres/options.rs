@@ -91,6 +91,8 @@ impl PostgresOptions {
         set("max_wal_senders", "64".to_owned());
         set("max_replication_slots", "64".to_owned());
         set("max_connections", "200".to_owned());
+        // The default keeps segments in /dev/shm, where a killed server leaves them.
+        set("dynamic_shared_memory_type", "mmap".to_owned());
         set("password_encryption", "scram-sha-256".to_owned());
         set("fsync", if self.fsync { "on" } else { "off" }.to_owned());
         set("log_line_prefix", "%m [%p] %a %d ".to_owned());

@@ -11,8 +11,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install::Servers;
-use testenv::install::interactive;
+use testenv::install::{self, Servers};
 use testenv::relay::Relay;
 use testenv::writer::Backlog;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions, Sql, TestEnv, eventually};
@@ -67,7 +66,7 @@ struct Reading {
 }
 
 pub(crate) async fn run(root: &Path, arguments: HttpLoadArgs) -> Result<()> {
-    ensure!(interactive::servers(arguments.yes)? == Servers::Installed, "measure: the servers must run here");
+    ensure!(install::available_servers()? == Servers::Installed, "measure: the servers must run here");
     let binary = workspace::build_relay(root)?;
     let postgres = PostgresOptions { fsync: false, ..PostgresOptions::default() };
     let pair = Pair::start(postgres, RabbitMqOptions::default()).await?;

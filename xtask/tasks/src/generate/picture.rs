@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use serde_json::json;
 use testenv::Browser;
 use testenv::consumer::Consumer;
-use testenv::install::interactive;
+use testenv::install;
 use testenv::writer::{Load, Writer};
 use tokio::time::sleep;
 use xtask::workspace;
@@ -23,9 +23,9 @@ const TROUBLE: &str = "
     values ('invoice', '42', 'issued', 'amq.topic')";
 
 /// Runs the relay under load and saves the screenshot.
-pub(crate) async fn take(root: &Path, yes: bool) -> Result<()> {
-    let servers = interactive::servers_and_languages(yes)?;
-    let fixture = Fixture::new(root, &workspace::build_relay(root)?, servers, testenv::Source::Wal).await?;
+pub(crate) async fn take(root: &Path) -> Result<()> {
+    let servers = install::available_servers()?;
+    let fixture = Fixture::new(&workspace::build_relay(root)?, servers, testenv::Source::Wal).await?;
     let _consumer = Consumer::start(&fixture.queue).await?;
     let relay = fixture.start_relay().await?;
     let load = Load { transactions_per_second: Some(300.0), ..Load::default() };

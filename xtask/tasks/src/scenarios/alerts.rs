@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install::interactive;
 use tokio::time::sleep;
 use xtask::workspace;
 
@@ -36,8 +35,7 @@ const TESTED_ELSEWHERE: [&str; 3] = [
 ];
 const RULES: &str = "crates/postrider/dist/prometheus/postrider.rules.yml";
 
-pub(crate) async fn run(root: &Path, yes: bool) -> Result<()> {
-    interactive::servers_and_prometheus(yes)?;
+pub(crate) async fn run(root: &Path) -> Result<()> {
     let binary = workspace::build_relay(root)?;
     let example = consumer::build(root)?;
     let mut fixture = Fixture::new(root, &binary, &example).await?;

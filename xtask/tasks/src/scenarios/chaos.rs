@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use testenv::Source;
-use testenv::install::interactive;
 use testenv::oracle::{Quarantine, judge};
 use testenv::writer::{Load, Reminders, Writer};
 use tokio::time::sleep;
@@ -32,7 +31,6 @@ use fixture::{Fixture, LIMIT};
 const DRAIN_LIMIT: Duration = Duration::from_secs(180);
 
 pub(crate) async fn run(root: &Path, arguments: ChaosArgs) -> Result<()> {
-    interactive::servers(arguments.yes)?;
     let binary = match &arguments.binary {
         Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
         None => workspace::build_relay(root)?,

@@ -13,7 +13,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install::interactive;
 use testenv::oracle::{Fault, Truth, judge};
 use testenv::{LIMIT, Sql};
 use xtask::cli::FailoverArgs;
@@ -22,7 +21,6 @@ use xtask::workspace;
 use fixture::Fixture;
 
 pub(crate) async fn run(root: &Path, arguments: FailoverArgs) -> Result<()> {
-    interactive::servers_and_languages(arguments.yes)?;
     let mut fixture =
         Fixture::start(&workspace::build_relay(root)?, arguments.rate, arguments.synchronous).await?;
     let result = run_rounds(&mut fixture, arguments.rounds).await;

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use producers::PRODUCERS;
 use serde_json::Value;
-use testenv::install::interactive;
 use testenv::relay::Program;
 use testenv::{Pair, PostgresOptions, RabbitMqOptions, Scope, Worker, eventually, languages};
 use xtask::cli::InteropArgs;
@@ -84,7 +83,6 @@ pub(crate) async fn smoke(root: &Path) -> Result<()> {
 }
 
 async fn frameworks(root: &Path, arguments: &InteropArgs) -> Result<()> {
-    interactive::servers_and_languages(arguments.yes)?;
     let binary = workspace::build_relay(root)?;
     run_selected(root, &binary, |name| arguments.name.as_ref().is_none_or(|wanted| wanted == name))
         .await?

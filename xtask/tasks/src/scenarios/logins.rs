@@ -3,12 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use testenv::install::interactive;
 use testenv::logins::{self, Expected, Row};
 use xtask::workspace;
 
 pub(crate) async fn run(root: &Path) -> Result<()> {
-    interactive::servers(true)?;
     let binary = workspace::build_relay(root)?;
     println!("| side | server | client | expected | found, by the relay and by doctor |");
     println!("| --- | --- | --- | --- | --- |");

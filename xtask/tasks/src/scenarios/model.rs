@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use testenv::install::interactive;
 use testenv::model::{Failure, Generator, Pairs, Races, Runner, Sequence};
 use testenv::{RabbitMq, RabbitMqOptions};
 use xtask::cli::ModelArgs;
@@ -20,7 +19,6 @@ const SEQUENCES: &str = "crates/postrider/tests/real/model/sequences";
 const SHRINK_PATIENCE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(root: &Path, arguments: ModelArgs) -> Result<()> {
-    interactive::servers(arguments.yes)?;
     let binary = match &arguments.binary {
         Some(path) => path.canonicalize().with_context(|| format!("find {}", path.display()))?,
         None => workspace::build_relay(root)?,

@@ -7,7 +7,6 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install::interactive;
 use testenv::{LIMIT, Sql, Worker, eventually};
 use xtask::workspace;
 
@@ -36,8 +35,7 @@ const ORDERS: &str = "select string_agg(id || ' ' || status, ', ' order by id) f
 const DEFERRED: &str = "select string_agg(aggregate || ' ' || state, ', ' order by aggregate, number)
     from postrider.inbox_deferred";
 
-pub(crate) async fn run(root: &Path, yes: bool) -> Result<()> {
-    interactive::servers(yes)?;
+pub(crate) async fn run(root: &Path) -> Result<()> {
     check(root, &workspace::build_relay(root)?).await
 }
 

@@ -8,8 +8,8 @@ use anyhow::Result;
 use testenv::{install, process};
 use xtask::workspace;
 
-use super::libtest;
 use super::report::Report;
+use super::{demo, libtest};
 use crate::scenarios::{interop, shop};
 use crate::{bench, book, semver};
 
@@ -20,6 +20,7 @@ pub(super) enum Check {
     Workflows,
     Book,
     Interop,
+    Demo,
     Shop,
     Clippy,
     Rustdoc,
@@ -30,12 +31,13 @@ pub(super) enum Check {
 
 impl Check {
     /// All checks in the order in which they run, with the quick ones first.
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::Tidy,
         Self::Format,
         Self::Workflows,
         Self::Book,
         Self::Interop,
+        Self::Demo,
         Self::Shop,
         Self::Clippy,
         Self::Rustdoc,
@@ -51,6 +53,7 @@ impl Check {
             Self::Workflows => "check/actionlint",
             Self::Book => "check/book",
             Self::Interop => "check/interop",
+            Self::Demo => "check/demo",
             Self::Shop => "check/shop",
             Self::Clippy => "check/clippy",
             Self::Rustdoc => "check/rustdoc",
@@ -61,9 +64,13 @@ impl Check {
     }
 
     /// Whether the check runs alone, before the tests. The benchmark needs an idle machine. A compiler keeps all cores busy,
-    /// and RabbitMQ then takes so long to start that a test can time out.
+    /// and RabbitMQ then takes so long to start that a test can time out. The demo's user does not see which ports the tests
+    /// have reserved.
     pub(super) fn is_exclusive(self) -> bool {
-        matches!(self, Self::Clippy | Self::Rustdoc | Self::Semver | Self::Doctests | Self::Bench)
+        matches!(
+            self,
+            Self::Demo | Self::Clippy | Self::Rustdoc | Self::Semver | Self::Doctests | Self::Bench
+        )
     }
 
     async fn run(self, root: &Path, report: &Report) -> Result<()> {
@@ -84,6 +91,7 @@ impl Check {
             }
             Self::Book => book::build(root).map(drop),
             Self::Interop => interop::smoke(root).await,
+            Self::Demo => demo::check(root),
             Self::Shop => shop::check(root, &workspace::relay_binary()?).await,
             Self::Clippy => process::run(&mut cargo(
                 "clippy --quiet --workspace FEATURES --all-targets --keep-going -- -D warnings",

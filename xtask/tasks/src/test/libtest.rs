@@ -35,6 +35,8 @@ pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report
         if job.binary.target == "clients" { (pair::turns() - 1).min(MOST_THREADS) } else { THREADS };
     command.arg(format!("--test-threads={threads}")).arg("--exact").args(&job.tests);
     command.envs(shared_pair.map(|path| (pair::SHARED, path)));
+    let path = Versions::selected().ok().and_then(|versions| versions.search_path());
+    command.envs(path.map(|path| ("PATH", path)));
     command.env(economy::VARIABLE, std::env::var_os(economy::VARIABLE).unwrap_or_else(|| "1".into()));
     let source = if job.group == Group::Polling { Source::Polling } else { Source::Wal };
     command.env(Source::VARIABLE, source.to_string());

@@ -1,8 +1,11 @@
 //! Prints test results as they arrive and summarizes them at the end.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
+
+use testenv::lack;
 
 /// The number of slowest tests that the summary lists.
 const SLOWEST: usize = 10;
@@ -12,6 +15,8 @@ const FAILURE_LINES: usize = 20;
 /// The results of a run, shared by all worker threads.
 pub(super) struct Report {
     started: Instant,
+    /// Whether a test may go without running if the machine lacks something that it needs.
+    is_lenient: bool,
     results: Mutex<Results>,
 }
 
@@ -22,11 +27,19 @@ struct Results {
     seconds_by_test: Vec<(f64, String)>,
     /// The name and the start of the output of each failed test.
     failures: Vec<String>,
+    /// The number of tests that could not run, by what they lacked.
+    not_run: BTreeMap<String, usize>,
 }
 
 impl Report {
+    /// A report in which a test that cannot run is a failure.
     pub(super) fn new() -> Self {
-        Self { started: Instant::now(), results: Mutex::default() }
+        Self { started: Instant::now(), is_lenient: false, results: Mutex::default() }
+    }
+
+    /// A report that counts the tests that cannot run on this machine separately.
+    pub(super) fn lenient() -> Self {
+        Self { is_lenient: true, ..Self::new() }
     }
 
     pub(super) fn pass(&self, name: &str, seconds: f64) {
@@ -37,6 +50,11 @@ impl Report {
     }
 
     pub(super) fn fail(&self, name: &str, output: &str) {
+        if let Some(lacking) = lack::find(output).filter(|_| self.is_lenient) {
+            println!("not run      {name}");
+            *self.lock().not_run.entry(lacking.to_owned()).or_default() += 1;
+            return;
+        }
         println!("FAILED       {name}\n    {}\n", output.trim().replace('\n', "\n    "));
         let mut results = self.lock();
         results.failed += 1;
@@ -53,10 +71,14 @@ impl Report {
 
     pub(super) fn summary(&self) -> String {
         let results = self.lock();
-        format!("{} passed, {} failed", results.passed, results.failed)
+        let counts = format!("{} passed, {} failed", results.passed, results.failed);
+        match results.not_run.values().sum::<usize>() {
+            0 => counts,
+            not_run => format!("{counts}, {not_run} not run"),
+        }
     }
 
-    /// Prints the slowest tests, the failures and the summary line.
+    /// Prints the slowest tests, those that could not run, the failures and the summary line.
     pub(super) fn finish(self) -> ExitCode {
         let summary = self.summary();
         let mut results = self.lock();
@@ -67,14 +89,46 @@ impl Report {
                 println!("{seconds:>9.1} s  {name}");
             }
         }
+        if !results.not_run.is_empty() {
+            println!("\nNot run, because this machine lacks:");
+            for (lacking, count) in &results.not_run {
+                println!("{count:>9}  {lacking}");
+            }
+        }
         if !results.failures.is_empty() {
             println!("\nFailures:\n    {}", results.failures.join("\n    "));
         }
         println!("\nFinished in {} s\n{summary}", self.started.elapsed().as_secs());
-        if results.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        let has_run = results.passed > 0 || results.not_run.is_empty();
+        if results.failed == 0 && has_run { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 
     fn lock(&self) -> MutexGuard<'_, Results> {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_that_cannot_run_is_a_failure_unless_the_report_is_lenient() {
+        for (report, summary, code) in [
+            (Report::new(), "1 passed, 1 failed", ExitCode::FAILURE),
+            (Report::lenient(), "1 passed, 0 failed, 1 not run", ExitCode::SUCCESS),
+        ] {
+            report.pass("a", 0.0);
+            report.fail("b", &format!("Error: {:?}", lack::error("a server")));
+            assert_eq!(report.summary(), summary);
+            assert_eq!(report.finish(), code);
+        }
+    }
+
+    #[test]
+    fn a_lenient_report_keeps_other_failures() {
+        let report = Report::lenient();
+        report.fail("a", "Error: start a server");
+        assert_eq!(report.summary(), "0 passed, 1 failed");
     }
 }

@@ -74,6 +74,8 @@ const WEEKLY: &[&str] = &[
     "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",
     // This test takes the majority away from a RabbitMQ cluster. CI runs relays against a cluster that loses one node.
     "postrider/faults rabbitmq::quorum_loss::",
+    // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.
+    "testenv/extended servers::unpacked_",
     // These tests check that Postrider and psql accept the same certificate chains and revocation lists. CI makes that
     // comparison only for single certificates and for the connection parameters.
     "postrider/real connections::libpq::extended::certificate_chains",

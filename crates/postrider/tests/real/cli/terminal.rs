@@ -33,6 +33,7 @@ struct Terminal {
 impl Terminal {
     /// Starts a command on a terminal that already shows some shell output.
     fn start(program: &Program, args: &str) -> Result<Self> {
+        testenv::lack::require_program("setsid")?;
         let size = Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 };
         let pair = openpty(&size, None).context("open a terminal")?;
         let called = program.command(&args.split_whitespace().collect::<Vec<_>>());

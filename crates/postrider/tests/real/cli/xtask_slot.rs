@@ -15,7 +15,7 @@ const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 fn fake_cargo() -> String {
     let expected = "run --quiet --all-features --bin postrider --manifest-path";
     format!(
-        "#!/bin/sh\n[ \"$1 $2 $3 $4 $5 $6\" = '{expected}' ] && [ \"$8\" = -- ] || exit 99\nshift 8\nexec {BINARY} \"$@\"\n"
+        "#!/bin/sh\n[ \"$1 $2 $3 $4 $5 $6\" = '{expected}' ] && [ \"$8\" = -- ] || exit 99\nshift 8\nexec '{BINARY}' \"$@\"\n"
     )
 }
 

@@ -28,6 +28,7 @@ fn keepalive_timers(pid: u32) -> Result<Vec<(u16, Option<u64>)>> {
 
 #[tokio::test]
 async fn every_socket_has_keepalives_and_libpq_parameters_apply_to_postgres() -> Result<()> {
+    testenv::lack::require_linux("/proc")?;
     let mut env = TestEnv::new("keepalive").await?;
     env.set("postgres.url", &format!("{}?keepalives_idle=4000", env.relay_url()));
     let mut relay = env.start_relay().await?;

@@ -43,6 +43,7 @@ mod versioned {
 
     #[tokio::test]
     async fn interrupted_output_loses_nothing() -> Result<()> {
+        testenv::lack::require_linux("/dev/full")?;
         let scope = Scope::shared("parked output").await?;
         let (queue, program) = park(&scope).await?;
         let mut show =

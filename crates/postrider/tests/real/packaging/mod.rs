@@ -4,4 +4,5 @@ mod completions;
 mod containers;
 mod debian;
 mod helm;
+#[cfg(target_os = "linux")]
 mod systemd_notify;

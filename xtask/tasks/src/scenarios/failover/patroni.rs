@@ -243,7 +243,7 @@ impl Member {
                 "pgpass": directory.join("pgpass"),
                 "authentication": {"superuser": login(SUPERUSER), "replication": login("replicator")},
                 "basebackup": {"checkpoint": "fast"},
-                "parameters": {"unix_socket_directories": directory},
+                "parameters": {"unix_socket_directories": directory, "dynamic_shared_memory_type": "mmap"},
                 "pg_hba": [
                     "local all all trust",
                     "host all all 127.0.0.1/32 scram-sha-256",

@@ -115,7 +115,7 @@ impl Shell {
     fn new(checkout: &Path, binary: &Path) -> Result<Self> {
         let mut path = binary.parent().context("find the relay's folder")?.as_os_str().to_owned();
         path.push(":");
-        path.push(std::env::var_os("PATH").unwrap_or_default());
+        path.push(testenv::Versions::selected()?.search_path().unwrap_or_default());
         let variables = vec![
             ("CHECKOUT", checkout.into()),
             ("PATH", path),
@@ -153,11 +153,6 @@ impl Shell {
     fn command(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-ec", &format!("cd \"$0\"\n{script}")]).arg(&self.folder);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("POSTRIDER_") {
-                command.env_remove(name);
-            }
-        }
         command.envs(self.variables.iter().cloned());
         command
     }

@@ -6,11 +6,17 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use super::{binaries, cache};
-use crate::process;
+use crate::{binaries, cache, command};
+
+const CACHE: &str = "postrider-conda";
 
 /// The test runner sets this variable for tests that must work without micromamba.
 pub const FIRST_TIER: &str = "TESTENV_FIRST_TIER";
+
+/// The prefix of the [`environment`] for `spec`, if it has been created.
+pub(crate) fn existing(spec: &str) -> Option<PathBuf> {
+    cache::existing(CACHE, spec)
+}
 
 /// Returns the prefix of an environment that contains `spec`, such as `postgresql=18`.
 ///
@@ -22,14 +28,15 @@ pub fn environment(spec: &str) -> Result<PathBuf> {
         // Unlike `eprintln!`, this is not captured by the test harness.
         writeln!(std::io::stderr(), "warning: {test} needs {spec}; move it to a module named `extended`")?;
     }
-    cache::installation("postrider-conda", spec, |prefix| {
+    cache::installation(CACHE, spec, |prefix| {
         ensure!(
             binaries::on_path("micromamba"),
             "install {spec}: micromamba is not on PATH. It is a single executable that needs no root access; see \
              https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
         );
+        eprintln!("Installing {spec} from conda-forge into {}", prefix.display());
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]);
-        process::run(create.arg("--prefix").arg(prefix).arg(spec))
+        command::output(create.arg("--prefix").arg(prefix).arg(spec)).map(drop)
     })
 }

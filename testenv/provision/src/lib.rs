@@ -1,58 +1,111 @@
-//! Finds or installs the servers and tools that tests need.
+//! Finds or installs the servers and tools that the demo and the tests need.
 //!
-//! Default servers come from the system's packages, with Docker Compose as a fallback. Specific versions come
-//! from conda-forge, and the newest ones from Debian unstable.
+//! `cargo xtask` does this before it starts a long build, so this crate must compile quickly. Tests know it as
+//! `testenv::install`.
+//!
+//! [`servers`] lists where the default servers come from. Specific versions come from conda-forge, and the newest ones
+//! from Debian unstable.
 
+mod advice;
 mod apt;
-pub(crate) mod binaries;
+pub mod binaries;
 mod cache;
+mod command;
 mod conda;
+pub mod distribution;
 pub mod interactive;
+pub mod lack;
 pub mod languages;
-pub(crate) mod lock;
+pub mod lock;
+pub mod temporary;
+mod unpack;
 mod unstable;
 pub mod versions;
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Result, bail, ensure};
 
-use crate::servers::compose;
-use crate::tools::{browser, exporter};
-use versions::Versions;
+use versions::{CURRENT_POSTGRES, CURRENT_RABBITMQ, Versions};
 
+pub use command::run;
 pub use conda::{FIRST_TIER, environment as conda};
 pub use versions::{postgres, rabbitmq};
+
+/// The name of both the program and the Debian package of Prometheus' PostgreSQL exporter.
+pub const EXPORTER: &str = "prometheus-postgres-exporter";
+const POSTGRES_PACKAGE: &str = "postgresql";
+const RABBITMQ_PACKAGE: &str = "rabbitmq-server";
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Servers {
     /// Programs installed on this machine.
     Installed,
-    /// One shared pair in Docker Compose. Fault tests cannot run.
+    /// One shared pair in Docker Compose. Tests that need a private server cannot run.
     Compose,
 }
 
-/// Makes the selected servers available. `agree` must approve the commands that install system packages.
+/// Makes the selected servers available, in the first of these ways that the machine allows:
+///
+/// 1. They are installed already.
+/// 2. Root on Debian or Ubuntu installs their packages. `agree` must approve the commands.
+/// 3. micromamba installs them privately.
+/// 4. The packages of Debian or Ubuntu are unpacked privately.
+/// 5. Docker Compose runs them.
 pub fn servers(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
     let versions = Versions::selected()?;
     if apt::usable() {
         packages(|| missing_servers(&versions), agree)?;
     }
-    let missing = missing_servers(&versions);
-    if missing.is_empty() {
+    let needs_servers = || !missing_servers(&versions).is_empty();
+    if needs_servers()
+        && binaries::on_path("micromamba")
+        && let Err(error) = install_with_micromamba(&missing_servers(&versions))
+    {
+        eprintln!("warning: failed to {error:#}");
+    }
+    if needs_servers()
+        && apt::exists()
+        && let Err(error) = distribution::servers()
+    {
+        eprintln!("warning: failed to {error:#}");
+    }
+    available_servers()
+}
+
+/// Returns where the selected servers come from after a call of [`servers`].
+pub fn available_servers() -> Result<Servers> {
+    let versions = Versions::selected()?;
+    if missing_servers(&versions).is_empty() {
         versions.postgres_bin()?;
         versions.rabbitmq_bin()?;
         return Ok(Servers::Installed);
     }
-    if versions == Versions::default() && compose::usable() {
+    if versions == Versions::default() && has_docker_compose() {
         return Ok(Servers::Compose);
     }
     bail!(
-        "find PostgreSQL 14 or later and RabbitMQ 3.10 or later. Install them (on Debian or Ubuntu: `sudo apt-get \
-         install {}`), or start Docker, or install micromamba and pass `--servers current`",
-        missing.join(" ")
+        "find PostgreSQL 14 or later and RabbitMQ 3.10 or later: {}, or install micromamba, or start Docker",
+        advice::install_servers()
     );
+}
+
+fn install_with_micromamba(missing: &[&str]) -> Result<()> {
+    if missing.contains(&POSTGRES_PACKAGE) {
+        postgres(CURRENT_POSTGRES)?;
+    }
+    if missing.contains(&RABBITMQ_PACKAGE) {
+        rabbitmq(CURRENT_RABBITMQ)?;
+    }
+    Ok(())
+}
+
+/// Whether Docker Compose is installed and a Docker engine is running.
+fn has_docker_compose() -> bool {
+    let succeeds = |arguments: &[&str]| command::output(Command::new("docker").args(arguments)).is_ok();
+    succeeds(&["compose", "version"]) && succeeds(&["info"])
 }
 
 /// Installs those of the given Debian packages that are not installed yet. This call blocks.
@@ -74,7 +127,7 @@ pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> R
     }
     let versions = Versions::selected()?;
     packages(
-        || [missing_servers(&versions), missing_tools(), browser::missing(), languages::missing()].concat(),
+        || [missing_servers(&versions), missing_tools(), missing_browser(), languages::missing()].concat(),
         agree,
     )?;
     servers(|_| Ok(true))
@@ -110,17 +163,26 @@ fn packages(
     Ok(())
 }
 
-/// The Debian packages of the system servers that `versions` needs and that are not installed.
+/// The Debian packages of the default servers that `versions` needs and that the machine does not have.
 fn missing_servers(versions: &Versions) -> Vec<&'static str> {
     let mut packages = Vec::new();
-    if versions.postgres.is_none() && binaries::postgres().is_none() {
-        packages.push("postgresql");
+    if versions.postgres.is_none() && versions::default_postgres().is_none() {
+        packages.push(POSTGRES_PACKAGE);
     }
-    let epmd = binaries::rabbitmq().and_then(|bin| binaries::erlang_program(&bin, "epmd"));
-    if versions.rabbitmq.is_none() && epmd.is_none() {
-        packages.push("rabbitmq-server");
+    if versions.rabbitmq.is_none() && versions::default_rabbitmq().is_none() {
+        packages.push(RABBITMQ_PACKAGE);
     }
     packages
+}
+
+/// The Debian packages to install for browser tests. Ubuntu ships Chromium only as a snap, so nothing is
+/// installed there.
+fn missing_browser() -> Vec<&'static str> {
+    let system = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    if binaries::on_path("chromedriver") || !system.lines().any(|line| line == "ID=debian") {
+        return Vec::new();
+    }
+    vec!["chromium", "chromium-driver"]
 }
 
 fn missing_tools() -> Vec<&'static str> {
@@ -132,7 +194,7 @@ fn missing_tools() -> Vec<&'static str> {
 /// The missing packages of Prometheus and its PostgreSQL exporter.
 fn prometheus() -> impl Iterator<Item = &'static str> {
     let server = (!["prometheus", "promtool"].into_iter().all(binaries::on_path)).then_some("prometheus");
-    server.into_iter().chain((!binaries::on_path(exporter::PROGRAM)).then_some(exporter::PROGRAM))
+    server.into_iter().chain((!binaries::on_path(EXPORTER)).then_some(EXPORTER))
 }
 
 /// The path of libfaketime, for `LD_PRELOAD`.

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::install::binaries;
-use crate::install::lock::Lock;
-use crate::process::run;
+use crate::binaries;
+use crate::command::run;
+use crate::lock::Lock;
 
 /// Debian's interpreter comes first, because modules installed by apt are visible only to it.
 const PYTHONS: [&str; 2] = ["/usr/bin/python3", "python3"];

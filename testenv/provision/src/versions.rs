@@ -1,11 +1,12 @@
 //! Selects the PostgreSQL and RabbitMQ versions that tests run on.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context as _, Error, Result, bail};
 
-use super::{binaries, conda, unstable};
+use crate::{binaries, conda, distribution, lack, unstable};
 
 /// The environment variable that selects the default servers; see [`Versions`] for its values.
 pub const VARIABLE: &str = "TESTENV_SERVERS";
@@ -17,6 +18,8 @@ pub const CURRENT_RABBITMQ: &str = "4.2";
 pub const NEXT_POSTGRES: u32 = 19;
 /// The RabbitMQ version that `next` selects. conda-forge does not have it yet.
 pub const NEXT_RABBITMQ: &str = "4.3";
+/// The directory of RabbitMQ's scripts in a conda environment.
+const CONDA_RABBITMQ: &str = "lib/rabbitmq/sbin";
 
 /// Server versions, parsed from `system`, `current`, `next` or a list such as `postgres=17,rabbitmq=4.2`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,15 +41,20 @@ impl Versions {
     pub fn postgres_bin(&self) -> Result<PathBuf> {
         match self.postgres {
             Some(major) => postgres(major),
-            None => binaries::postgres().context("find a PostgreSQL server: run `cargo xtask install`"),
+            None => default_postgres().ok_or_else(|| lacks_server("PostgreSQL")),
         }
+    }
+
+    /// PATH with [`Self::postgres_bin`] at its end, so that a script finds `psql` even after a private installation.
+    pub fn search_path(&self) -> Option<OsString> {
+        std::env::join_paths(binaries::path().chain(self.postgres_bin().ok())).ok()
     }
 
     /// The directory of RabbitMQ's scripts.
     pub fn rabbitmq_bin(&self) -> Result<PathBuf> {
         match &self.rabbitmq {
             Some(version) => rabbitmq(version),
-            None => binaries::rabbitmq().context("find a RabbitMQ server: run `cargo xtask install`"),
+            None => default_rabbitmq().ok_or_else(|| lacks_server("RabbitMQ")),
         }
     }
 }
@@ -90,7 +98,7 @@ pub fn postgres(major: u32) -> Result<PathBuf> {
     if major == NEXT_POSTGRES {
         return unstable::postgres(major);
     }
-    Ok(conda::environment(&format!("postgresql={major}"))?.join("bin"))
+    Ok(conda::environment(&postgres_spec(major))?.join("bin"))
 }
 
 /// The script directory of a RabbitMQ version. Blocks to install it if necessary.
@@ -98,7 +106,34 @@ pub fn rabbitmq(version: &str) -> Result<PathBuf> {
     if version == NEXT_RABBITMQ {
         return unstable::rabbitmq(version);
     }
-    Ok(conda::environment(&format!("rabbitmq-server={version}"))?.join("lib/rabbitmq/sbin"))
+    Ok(conda::environment(&rabbitmq_spec(version))?.join(CONDA_RABBITMQ))
+}
+
+/// The system's PostgreSQL, or else the one that [`crate::servers`] has installed privately.
+pub(crate) fn default_postgres() -> Option<PathBuf> {
+    binaries::postgres()
+        .or_else(|| Some(conda::existing(&postgres_spec(CURRENT_POSTGRES))?.join("bin")))
+        .or_else(|| Some(distribution::existing()?.postgres))
+}
+
+/// The system's RabbitMQ, or else the one that [`crate::servers`] has installed privately.
+pub(crate) fn default_rabbitmq() -> Option<PathBuf> {
+    binaries::rabbitmq()
+        .filter(|bin| binaries::erlang_program(bin, "epmd").is_some())
+        .or_else(|| Some(conda::existing(&rabbitmq_spec(CURRENT_RABBITMQ))?.join(CONDA_RABBITMQ)))
+        .or_else(|| Some(distribution::existing()?.rabbitmq))
+}
+
+fn postgres_spec(major: u32) -> String {
+    format!("postgresql={major}")
+}
+
+fn rabbitmq_spec(version: &str) -> String {
+    format!("rabbitmq-server={version}")
+}
+
+fn lacks_server(name: &str) -> Error {
+    lack::error(&format!("the programs for a private {name} server (see `cargo xtask install`)"))
 }
 
 #[cfg(test)]

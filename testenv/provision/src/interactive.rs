@@ -4,27 +4,29 @@ use std::io::{IsTerminal as _, Write as _, stdin};
 
 use anyhow::{Context as _, Result};
 
-use crate::install::{self, Servers};
+use crate::{Servers, advice};
 
 /// Installs PostgreSQL and RabbitMQ if necessary.
 pub fn servers(yes: bool) -> Result<Servers> {
-    install::servers(|lines| consent(lines, yes)).inspect(|&servers| warn_about_compose(servers))
+    crate::servers(|lines| consent(lines, yes)).inspect(|&servers| warn_about_compose(servers))
 }
 
 /// Installs the servers and the system packages that the second test tier needs.
 pub fn servers_and_languages(yes: bool) -> Result<Servers> {
-    install::servers_and_languages(|lines| consent(lines, yes))
-        .inspect(|&servers| warn_about_compose(servers))
+    crate::servers_and_languages(|lines| consent(lines, yes)).inspect(|&servers| warn_about_compose(servers))
 }
 
 /// Installs the servers, Prometheus and its PostgreSQL exporter.
 pub fn servers_and_prometheus(yes: bool) -> Result<()> {
-    install::servers_and_prometheus(|lines| consent(lines, yes))
+    crate::servers_and_prometheus(|lines| consent(lines, yes))
 }
 
 fn warn_about_compose(servers: Servers) {
     if servers == Servers::Compose {
-        eprintln!("warning: using servers in Docker Compose; tests that need their own server will fail");
+        eprintln!(
+            "The servers will run in Docker, so tests that need a private server cannot run. To run those too, {}.",
+            advice::install_servers()
+        );
     }
 }
 

@@ -17,9 +17,14 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 /// This file stops postgresql-common from creating a default cluster; see `pg_createcluster(8)`.
 const CLUSTERS: &str = "/etc/postgresql-common/createcluster.d/postrider.conf";
 
+/// Whether the system is based on Debian.
+pub(crate) fn exists() -> bool {
+    Path::new("/etc/debian_version").is_file() && binaries::on_path("apt-get")
+}
+
 /// Whether this process can install packages, which requires root on a Debian-based system.
 pub(crate) fn usable() -> bool {
-    Uid::effective().is_root() && Path::new("/etc/debian_version").is_file() && binaries::on_path("apt-get")
+    Uid::effective().is_root() && exists()
 }
 
 /// The commands that [`install`] runs.
@@ -111,8 +116,7 @@ mod tests {
 
     #[test]
     fn the_original_file_is_restored() {
-        let folder =
-            std::env::temp_dir().join(format!("postrider-placed-{:016x}", crate::process::seed::random()));
+        let folder = std::env::temp_dir().join(format!("postrider-placed-{}", std::process::id()));
         let file = folder.join("policy.d");
         let path = file.to_str().expect("the path is UTF-8");
         drop(FileOverride::new(path, "first", 0o644).expect("a file"));

@@ -1,0 +1,53 @@
+//! Provides the servers and tools of a command before its long build, so that the user need not wait to be asked.
+
+use anyhow::Result;
+use provision::interactive;
+use provision::versions::Versions;
+use xtask::cli::{
+    BenchArgs, ChaosArgs, Consent, DemoArgs, HttpLoadArgs, InteropArgs, ModelArgs, Task, TestArgs,
+};
+
+/// Finds or installs what `task` needs.
+pub(crate) fn provide(task: &Task) -> Result<()> {
+    // Report an invalid choice of servers before any work starts.
+    Versions::selected()?;
+    match task {
+        Task::Demo(DemoArgs { yes, .. })
+        | Task::Bench(BenchArgs { yes, .. })
+        | Task::HttpLoad(HttpLoadArgs { yes, .. })
+        | Task::Chaos(ChaosArgs { yes, .. })
+        | Task::Model(ModelArgs { yes, .. })
+        | Task::Shop(Consent { yes })
+        | Task::Servers(Consent { yes }) => interactive::servers(*yes).map(drop),
+        Task::Logins => interactive::servers(true).map(drop),
+        Task::Interop(InteropArgs { yes, .. })
+        | Task::Install(Consent { yes })
+        | Task::Picture(Consent { yes }) => interactive::servers_and_languages(*yes).map(drop),
+        Task::Alerts(Consent { yes }) => interactive::servers_and_prometheus(*yes),
+        Task::Failover(arguments) => everything(arguments.yes),
+        Task::Ci => everything(true),
+        Task::Test(arguments) => tests(arguments),
+        _ => Ok(()),
+    }
+}
+
+fn tests(arguments: &TestArgs) -> Result<()> {
+    let needs_all_tools = arguments.all || arguments.extended || arguments.weekly;
+    if arguments.list {
+        Ok(())
+    } else if needs_all_tools && arguments.filters.is_empty() {
+        everything(arguments.yes)
+    } else if needs_all_tools || !arguments.cargo.is_empty() {
+        interactive::servers_and_languages(arguments.yes).map(drop)
+    } else {
+        interactive::servers(arguments.yes).map(drop)
+    }
+}
+
+/// Also installs the current servers, so that a missing micromamba is reported now.
+fn everything(yes: bool) -> Result<()> {
+    interactive::servers_and_languages(yes)?;
+    let current: Versions = "current".parse()?;
+    current.postgres_bin()?;
+    current.rabbitmq_bin().map(drop)
+}
