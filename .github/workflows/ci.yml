@@ -25,7 +25,8 @@ jobs:
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
       image: rust:1.95-bookworm
-      options: --init --shm-size=1g
+      # The Helm tests run the relay in a user namespace with its own /proc, which Docker forbids by default.
+      options: --init --shm-size=1g ${{ matrix.extended && '--privileged' || '' }}
     env:
       CARGO_INCREMENTAL: "0"
     steps:
@@ -33,7 +34,8 @@ jobs:
         with:
           # The API check reads the latest release from the history.
           fetch-depth: 0
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Some tests clone the checkout, which belongs to another user.
+      - run: git config --global --add safe.directory '*'
       - uses: Swatinem/rust-cache@v2
         with:
           key: extended-${{ matrix.extended }}
@@ -43,7 +45,44 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # Some packages of the tests need a newer Node.js than Debian's.
+      - if: matrix.extended
+        uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - run: cargo xtask test --yes ${{ matrix.extended && '--extended' || '' }}
+
+  ordinary-user:
+    name: Demo without root access
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          path: my projects
+      # The runner has neither RabbitMQ nor micromamba, so xtask unpacks Ubuntu's packages.
+      - run: cargo xtask demo --seconds 4
+        working-directory: my projects
+
+  macos:
+    name: macOS
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      - run: brew install postgresql@18 rabbitmq
+      - run: cargo xtask demo --seconds 4
+      - run: cargo test --locked --workspace --all-features --profile dev --no-run
+
+  windows:
+    name: The inbox crate on Windows
+    runs-on: windows-2025
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo check --locked --package postrider-inbox --features sqlx
 
   oldest-rust:
     name: Oldest supported Rust

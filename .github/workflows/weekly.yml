@@ -38,10 +38,20 @@ jobs:
       CARGO_INCREMENTAL: "0"
     steps:
       - uses: actions/checkout@v5
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+        with:
+          # Some tests read an earlier release from the history.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory '*'
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # Some packages of the tests need a newer Node.js than Debian's.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      # One test needs Debian's PostgreSQL for its translated messages, whichever version is selected.
+      - if: contains(matrix.command, '--servers')
+        run: cargo xtask install --yes
       - run: cargo xtask ${{ matrix.command }} --yes
       - if: failure() && startsWith(matrix.command, 'failover')
         uses: actions/upload-artifact@v4
@@ -61,6 +71,6 @@ jobs:
       DEFERRED_SEEDS: "100"
     steps:
       - uses: actions/checkout@v5
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: git config --global --add safe.directory '*'
       # This form runs Cargo directly. The tiers' runner would end a test that prints nothing for 15 minutes.
       - run: cargo xtask test --yes -- --workspace --all-features --test real deferred_model
