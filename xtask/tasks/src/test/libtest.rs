@@ -40,6 +40,10 @@ pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report
     command.env(economy::VARIABLE, std::env::var_os(economy::VARIABLE).unwrap_or_else(|| "1".into()));
     let source = if job.group == Group::Polling { Source::Polling } else { Source::Wal };
     command.env(Source::VARIABLE, source.to_string());
+    if job.group == Group::FirstTier {
+        // Some tests read libpq's files in the home directory. The other tiers need it for their package managers.
+        command.env("HOME", "/nonexistent");
+    }
     if job.group == Group::CurrentServers {
         command.env(versions::VARIABLE, "current").env_remove(pair::SHARED);
     } else if job.group == Group::FirstTier && Versions::selected().ok() == Some(Versions::default()) {
