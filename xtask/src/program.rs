@@ -60,7 +60,7 @@ impl Program {
 
 /// Whether a variable would configure the relay, a client library or a program of PostgreSQL that a test starts.
 fn is_users_setting(name: &str) -> bool {
-    let prefixes = ["PG", "PSQL", "POSTRIDER_", "OTEL_"];
+    let prefixes = ["PG", "PSQL", "POSTRIDER_", "OTEL_", "CLICOLOR"];
     // This one sets the size of the fault tests.
     name != "POSTRIDER_FAULTS" && prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
