@@ -97,7 +97,8 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           rustup override set "$version"
       - uses: Swatinem/rust-cache@v2
-      - run: cargo build --locked --workspace --all-features --all-targets
+      # sqlx 0.9 needs a newer Rust.
+      - run: cargo build --locked --workspace --all-targets --features postrider-inbox/sqlx,postrider-inbox/metrics-0_25
 
   audit:
     name: Licences and advisories
