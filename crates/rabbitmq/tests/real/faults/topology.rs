@@ -143,7 +143,7 @@ async fn check_repair(client: &TestClient, settings: &Settings) -> Result<()> {
         );
 
         let mut direct = settings.clone();
-        direct.exchange = "amq.direct".to_owned();
+        "amq.direct".clone_into(&mut direct.exchange);
         let alone = Topology { patterns: vec!["unused".to_owned()], ..topology(deleted, 0) };
         declare_topology(&direct, &alone, false).await?;
         declare_topology(settings, &whole, false).await?;
