@@ -74,7 +74,7 @@ async fn cargo() -> Result<()> {
 async fn check_endpoints(project: &Project) -> Result<()> {
     let (env, port) = (TestEnv::for_examples(&[]).await?, Port::free()?);
     env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
-    env.execute("grant postrider_writer to ROLE").await?;
+    env.execute("grant insert on postrider.outbox to ROLE; grant execute on all functions in schema postrider to ROLE").await?;
     let address = format!("127.0.0.1:{}", port.number());
     let mut command = project.program(&project.example.run);
     command.env("LISTEN", &address);

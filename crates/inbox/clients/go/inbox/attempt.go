@@ -57,7 +57,7 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 	switch {
 	case err == nil || ctx.Err() != nil:
 	// The trial claim tells a lock on one message from a locked table or an overloaded server.
-	case isTimeout(err) && a.check(ctx, lockWait) == nil:
+	case isTimeout(err) && !a.watchdog.hasAbandoned() && a.check(ctx, lockWait) == nil:
 		results = []jobResult{{first, resultOf(kindContended, errContended)}}
 	default:
 		results = []jobResult{{first, beforeHandler(err)}}

@@ -81,6 +81,13 @@ func (h *heartbeats) abandon(number int32) {
 	h.abandoned = append(h.abandoned[max(0, len(h.abandoned)+1-mostAbandoned):], number)
 }
 
+// hasAbandoned reports whether a lock may belong to one of our own dead connections, which is part of an outage.
+func (w *watchdog) hasAbandoned() bool {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	return len(w.heartbeats.abandoned) > 0
+}
+
 func (w *watchdog) isSlow(t *watch) bool {
 	return t.isLive() && t.session != nil && w.now-t.started >= slowAfter
 }

@@ -127,6 +127,16 @@ class Deadlines(unittest.TestCase):
             self.assertEqual(subject.processor.process(held, lambda *_: None), "deferred")
             self.assertNotEqual(subject.processor._runner.reporter.status.reason, "database")
 
+    def test_a_lock_of_its_own_dead_connection_costs_no_attempt(self) -> None:
+        with Subject("psycopg", timeout=0.5) as subject, psycopg.connect(URL) as dead:
+            dead.execute("select pg_advisory_xact_lock_shared(1886352244, 7)")
+            dead.execute("select postrider.inbox_claim(%s, 'E-1')", [subject.consumer])
+            subject.processor._runner.calls.watchdog.abandoned.append(7)
+            # The first heartbeat, which terminates that session, comes after the claim has timed out.
+            with patch("postrider._watchdog.patrol.TICK", 1):
+                self.assertEqual(subject.processor.process(Message("E-1", b""), lambda *_: None), "process")
+            dead.close()
+
     def test_a_shutdown_ends_a_wait_about_which_there_is_no_evidence(self) -> None:
         pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
         with closing(Proxy(URL)) as proxy, Subject("sqlalchemy", proxy.url, 0.5, **pool) as subject:

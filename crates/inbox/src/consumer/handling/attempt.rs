@@ -184,7 +184,8 @@ impl Shared {
             StepResult::Conflict(describe(&**error))
         } else if !is_timeout(&**error) {
             StepResult::unavailable(error)
-        } else if self.try_claim(loan, LOCK_WAIT).await.is_ok() {
+        } else if !self.connections.watchdog.has_abandoned() && self.try_claim(loan, LOCK_WAIT).await.is_ok()
+        {
             StepResult::Contended
         } else {
             // Other messages cannot be claimed either. The inbox may be locked, for example.

@@ -137,6 +137,11 @@ impl Watchdog {
         }
     }
 
+    /// Whether a lock may belong to one of our own dead connections, which is part of an outage.
+    pub(crate) fn has_abandoned(&self) -> bool {
+        !self.state().abandoned.is_empty()
+    }
+
     pub(crate) fn roll(&self) -> Roll {
         let state = self.state();
         let mut live: Vec<_> =

@@ -97,6 +97,8 @@ export class Attempt<T> {
 
   /** Tells a lock on one message from a locked table or an overloaded server. */
   private acceptsOtherMessages(): Promise<boolean> {
+    // The lock may belong to one of our own dead connections, which is part of an outage.
+    if (this.calls.watchdog.abandoned.size > 0) return Promise.resolve(false);
     return this.check(LOCK_WAIT_MS).then(
       () => true,
       () => false,

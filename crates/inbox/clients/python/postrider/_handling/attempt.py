@@ -83,6 +83,10 @@ class Attempt:
 
     async def _accepts_other_messages(self) -> bool:
         """Tells a lock on one message from a locked table or an overloaded server."""
+        if self._calls.watchdog.abandoned:
+            return (
+                False  # The lock may belong to one of our own dead connections, which is part of an outage.
+            )
         try:
             await self.check(Limits(statement_timeout=LOCK_WAIT))
         except Exception:

@@ -217,6 +217,9 @@ final class Attempt {
 
     /** Tells a lock on one message from a problem of the whole inbox, such as a locked table. */
     private boolean acceptsOtherClaims(Store store) throws InterruptedException {
+        if (calls.watchdog.heartbeats.hasAbandoned()) {
+            return false; // The lock may belong to one of our own dead connections, which is part of an outage.
+        }
         try {
             tryClaim(store, "set local statement_timeout = '3s';");
             return true;

@@ -42,6 +42,10 @@ final class Heartbeats {
         }
     }
 
+    boolean hasAbandoned() {
+        return !abandoned.isEmpty();
+    }
+
     /** Makes no further try for the abandoned sessions. Other processes take them for frozen ones. */
     void close() {
         abandoned.clear();
