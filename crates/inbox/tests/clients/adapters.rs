@@ -43,6 +43,11 @@ impl Adapter {
         found.with_context(|| format!("unknown adapter {name:?}: choose from {:?}", Self::ALL))
     }
 
+    /// Whether the driver's connections come from a pool. With Django, each thread has its own.
+    pub(crate) fn has_pool(self) -> bool {
+        self.name != "django"
+    }
+
     /// Builds the example.
     pub(crate) async fn project(self) -> Result<Project> {
         let (page, heading) = self.example;

@@ -1,6 +1,9 @@
 //! An application that writes beside a consumer, with the same role and through the same pgbouncer.
 //!
 //! None of its requests may be ended, every acknowledged write must be stored, and it must get only clean connections.
+//!
+//! The driver of an adapter has another neighbour, which borrows from the consumer's pool. That one calls `serve_request`
+//! again and again, and prints `request stored ID` or `request failed ERROR` each time.
 
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use tokio::time::timeout;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::env::TestEnv;
+use crate::loops::Consumer;
 
 /// `serve_request` writes a row, takes some time, and returns the row's id. It fails if the session has anything left
 /// over from a consumer.
@@ -83,6 +87,19 @@ async fn send_requests(
             return Ok(acknowledged);
         }
     }
+}
+
+/// Checks the requests that a driver has printed so far.
+///
+/// A network fault also breaks requests, so after one only the errors that must come from the library count.
+pub(crate) async fn check_printed(env: &TestEnv, driver: &Consumer, had_network_fault: bool) -> Result<()> {
+    const STORED: &str = "request stored ";
+    let is_from_library = |line: &str| line.contains("not clean") || line.contains("administrator command");
+    let mut failures = driver.lines("request failed ");
+    failures.retain(|line| !had_network_fault || is_from_library(line));
+    ensure!(failures.is_empty(), "the neighbour in the pool was harmed: {failures:?}");
+    let stored: Vec<_> = driver.lines(STORED).iter().map(|line| line.replace(STORED, "")).collect();
+    expect_stored(env, &stored).await
 }
 
 pub(crate) async fn expect_stored(env: &TestEnv, acknowledged: &[String]) -> Result<()> {

@@ -1,12 +1,13 @@
 // The consumer that the traffic scenario runs for an adapter. Its argument is `prisma` or `drizzle`.
 
+import { setTimeout as sleep } from 'node:timers/promises';
 import { consume, Status, withDrizzle, withPrisma } from 'postrider';
 
 const { env } = process;
 const workers = Number(env.WORKERS);
 const connection = {
   connectionString: env.DATABASE_URL,
-  max: 2 * workers + 1,
+  max: 2 * workers + 2,
   connectionTimeoutMillis: 10_000,
 };
 
@@ -14,6 +15,7 @@ const connection = {
  * @typedef {object} Orm
  * @property {import('postrider').Database<any>} database
  * @property {(tx: any) => (text: TemplateStringsArray, ...values: unknown[]) => Promise<unknown>} execute
+ * @property {() => Promise<{ id: number }[]>} request The statement of the neighbour that shares the pool.
  */
 
 /** @returns {Promise<Orm>} */
@@ -27,6 +29,7 @@ async function prisma() {
       (tx) =>
       (...template) =>
         tx.$executeRaw(...template),
+    request: () => client.$queryRaw`select serve_request(0.1) as id`,
   };
 }
 
@@ -40,10 +43,11 @@ async function drizzle() {
       (tx) =>
       (...template) =>
         tx.execute(sql(...template)),
+    request: async () => (await db.$client.query('select serve_request(0.1) as id')).rows,
   };
 }
 
-const { database, execute } = await (process.argv[2] === 'prisma' ? prisma() : drizzle());
+const { database, execute, request } = await (process.argv[2] === 'prisma' ? prisma() : drizzle());
 
 /** @type {import('postrider').Handler<unknown>} */
 async function handle({ id, type, headers, body, correlationId }, tx) {
@@ -51,6 +55,19 @@ async function handle({ id, type, headers, body, correlationId }, tx) {
     tx,
   )`select handle(${id}, ${type}, ${headers.tenant ?? null}, ${body}, ${correlationId ?? null})`;
 }
+
+/** tests/clients/neighbour.rs describes what this prints. */
+async function serveRequests() {
+  for (;;) {
+    await request().then(
+      ([{ id }]) => console.log(`request stored ${id}`),
+      (error) => console.log(`request failed ${String(error).replaceAll('\n', ' ')}`),
+    );
+    await sleep(100);
+  }
+}
+
+void serveRequests();
 
 const status = new Status();
 let printed = '';

@@ -35,6 +35,9 @@ OPTIONS: dict[str, Any] = {
     "status": STATUS,
 }
 HANDLE = "select handle(:id, :type, :tenant, :body, :correlation_id)"
+#: The neighbour that shares the pool sends this statement. tests/clients/neighbour.rs describes it.
+REQUEST = "select serve_request(0.1)"
+POOL_SIZE = 2 * WORKERS + 2
 
 
 def arguments(message: Message) -> dict[str, Any]:
@@ -54,6 +57,10 @@ def print_status() -> None:
             os.write(1, f"status {current}\n".encode())
             printed = current
         time.sleep(0.05)
+
+
+def print_request(result: str) -> None:
+    os.write(1, f"request {' '.join(result.split())}\n".encode())
 
 
 def consume(database: postrider.Database, handler: postrider.Handler) -> None:
@@ -83,8 +90,19 @@ def with_sqlalchemy() -> None:
 
     from postrider.sqlalchemy import Database
 
+    def serve_requests() -> None:
+        while True:
+            try:
+                with engine.begin() as connection:
+                    request = connection.scalar(text(REQUEST))
+                print_request(f"stored {request}")
+            except Exception as error:
+                print_request(f"failed {error}")
+            time.sleep(0.1)
+
     url = make_url(environ["DATABASE_URL"]).set(drivername="postgresql+psycopg")
-    engine = create_engine(url, pool_size=2 * WORKERS + 1, connect_args={"connect_timeout": 10})
+    engine = create_engine(url, pool_size=POOL_SIZE, connect_args={"connect_timeout": 10})
+    threading.Thread(target=serve_requests, daemon=True).start()
     consume(Database(engine), lambda message, session: session.execute(text(HANDLE), arguments(message)))
 
 
@@ -97,12 +115,24 @@ async def with_sqlalchemy_asyncio() -> None:
     async def handle(message: Message, session: Any) -> None:
         await session.execute(text(HANDLE), arguments(message))
 
+    async def serve_requests() -> None:
+        while True:
+            try:
+                async with engine.begin() as connection:
+                    request = await connection.scalar(text(REQUEST))
+                print_request(f"stored {request}")
+            except Exception as error:
+                print_request(f"failed {error}")
+            await asyncio.sleep(0.1)
+
     url = make_url(environ["DATABASE_URL"]).set(drivername="postgresql+asyncpg")
-    engine = create_async_engine(url, pool_size=2 * WORKERS + 1)
+    engine = create_async_engine(url, pool_size=POOL_SIZE)
+    neighbour = asyncio.create_task(serve_requests())
     task = asyncio.create_task(aio.consume(INBOX, handle, database=Database(engine), **OPTIONS))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with suppress(asyncio.CancelledError):
         await task
+    neighbour.cancel()
 
 
 threading.Thread(target=print_status, daemon=True).start()

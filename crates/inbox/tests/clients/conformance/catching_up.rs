@@ -5,7 +5,7 @@
 //! each, the backlog must return to its earlier level and every effect must be single and in order. The consumer must
 //! be ready while it works, and must not stay ready while it does not. Its sessions on the server must stay bounded, and a
 //! [`Neighbour`](crate::neighbour::Neighbour) with the same role must not be harmed. Half of the loops share a pgbouncer
-//! with their neighbour.
+//! with their neighbour, and an adapter shares its pool.
 //!
 //! | Variable | Effect |
 //! | --- | --- |

@@ -26,9 +26,7 @@ func main() {
 	options := startOptions()
 	pool := must(sql.Open("pgx", options.DatabaseURL))
 	database := inbox.SQL(pool)
-	size := 2*max(options.Workers, 1) + 1
-	pool.SetMaxOpenConns(size)
-	pool.SetMaxIdleConns(size)
+	sharePool(pool, options.Workers)
 	check(inbox.ConsumeIn(ctx, reportWorker, database, handle, options))
 	fmt.Println("driver stopped")
 }

@@ -28,9 +28,7 @@ func main() {
 		return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return work(tx, tx.Statement.ConnPool) })
 	}
 	pool := must(db.DB())
-	size := 2*max(options.Workers, 1) + 1
-	pool.SetMaxOpenConns(size)
-	pool.SetMaxIdleConns(size)
+	sharePool(pool, options.Workers)
 	check(inbox.ConsumeIn(ctx, reportWorker, database, handle, options))
 	fmt.Println("driver stopped")
 }

@@ -128,6 +128,7 @@ async fn slow_retries(run: &mut Run) -> Result<()> {
 }
 
 async fn silence(run: &mut Run, in_handler: bool, lingers: bool) -> Result<()> {
+    run.had_network_fault = true;
     if lingers {
         run.allow_lingering_sessions();
     }
@@ -147,6 +148,7 @@ async fn silence(run: &mut Run, in_handler: bool, lingers: bool) -> Result<()> {
 
 async fn standby(run: &mut Run, port: u16) -> Result<()> {
     const SAMPLES: u32 = 8;
+    run.had_network_fault = true;
     run.consumer.database.redirect(port);
     run.consumer.database.cut().await?;
     while run.sample().await?.is_ready {}

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::env::{PASSWORD, TestEnv};
 use crate::loops::{Consumer, SHORT_TIMEOUT, Subject};
-use crate::neighbour::{Neighbour, SHORT_REQUEST};
+use crate::modes::Variant;
+use crate::neighbour::{self, Neighbour, SHORT_REQUEST};
 use crate::traffic::{Traffic, expect_order};
 
 pub(super) const WORKERS: u32 = 2;
@@ -18,8 +19,6 @@ pub(super) const AGGREGATES: u32 = 20;
 /// The traffic as a share of what the consumer can handle.
 const LOAD: f64 = 0.7;
 const ROUND_TRIP: Duration = Duration::from_millis(100);
-/// The manual allows a process two connections for each worker, and one for heartbeats.
-const SESSIONS: u32 = 2 * WORKERS + 1;
 /// How long a consumer may be ready without handling anything. This allows for the deadlines of a statement and of a
 /// heartbeat, and for two more heartbeats.
 const LONGEST_READY_STALL: Duration = Duration::from_secs(30);
@@ -33,6 +32,8 @@ pub(super) struct Run {
     pub(super) traffic: Traffic,
     /// The proxy through which the consumer reaches the primary or its pooler.
     pub(super) delay: Delay,
+    /// Whether a fault has broken the connections of the consumer's process.
+    pub(super) had_network_fault: bool,
     neighbour: Neighbour,
     _pooler: Option<Pooler>,
     subject: Subject,
@@ -87,6 +88,7 @@ impl Run {
             env,
             traffic,
             delay,
+            had_network_fault: false,
             neighbour,
             _pooler: pooler,
             subject,
@@ -96,7 +98,7 @@ impl Run {
             level: 0,
             latest,
             truthful_at,
-            allowed_sessions: SESSIONS + 1,
+            allowed_sessions: sessions_of_process(subject) + 1,
             crowded_samples: 0,
         };
         run.report(&format!(
@@ -160,7 +162,7 @@ impl Run {
 
     /// Allows for a fault that leaves the consumer's present sessions open on the server.
     pub(super) fn allow_lingering_sessions(&mut self) {
-        self.allowed_sessions += SESSIONS;
+        self.allowed_sessions += sessions_of_process(self.subject);
     }
 
     /// Waits until the consumer is ready, defers none of the traffic, and keeps the backlog at its earlier level.
@@ -187,6 +189,9 @@ impl Run {
         };
         let result = timeout(LIMIT, wait).await;
         result.with_context(|| format!("return to a backlog of {level}: {:?}", self.latest))??;
+        if shares_pool(self.subject) {
+            neighbour::check_printed(&self.env, &self.consumer, self.had_network_fault).await?;
+        }
         expect_order(&self.env).await
     }
 
@@ -208,6 +213,16 @@ impl Run {
         eprintln!("{}: passed", self.name);
         Ok(())
     }
+}
+
+/// Whether the driver has a neighbour in its pool.
+fn shares_pool(subject: Subject) -> bool {
+    matches!(subject.mode.variant, Variant::Adapter(adapter) if adapter.has_pool())
+}
+
+/// The manual allows two connections for each worker, and one for heartbeats.
+fn sessions_of_process(subject: Subject) -> u32 {
+    2 * WORKERS + 1 + u32::from(shares_pool(subject))
 }
 
 async fn launch(subject: Subject, env: &TestEnv, delay: &Delay) -> Result<Consumer> {

@@ -2,6 +2,8 @@ package postrider;
 
 import com.zaxxer.hikari.HikariDataSource;
 import java.net.URI;
+import java.sql.SQLException;
+import java.util.concurrent.locks.LockSupport;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
@@ -19,7 +21,7 @@ public final class SpringDriver {
         pool.addDataSourceProperty("loginTimeout", "10");
         pool.setUsername(login[0]);
         pool.setPassword(login[1]);
-        pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 1);
+        pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 2);
         return pool;
     }
 
@@ -28,7 +30,25 @@ public final class SpringDriver {
             message.properties().getCorrelationId()};
     }
 
+    /** The neighbour that shares the pool. tests/clients/neighbour.rs describes what it prints. */
+    private static void serveRequests(DataSource pool) {
+        while (true) {
+            try (var connection = pool.getConnection();
+                    var statement = connection.createStatement();
+                    var rows = statement.executeQuery("select serve_request(0.1)")) {
+                rows.next();
+                System.out.println("request stored " + rows.getInt(1));
+            } catch (SQLException error) {
+                System.out.println("request failed " + error.toString().replace('\n', ' '));
+            }
+            LockSupport.parkNanos(100_000_000);
+        }
+    }
+
     static void run(PlatformTransactionManager manager, DataSource pool, Handler handler) {
+        var neighbour = new Thread(() -> serveRequests(pool));
+        neighbour.setDaemon(true);
+        neighbour.start();
         Driver.run(new Processor(Driver.INBOX, new SpringTransactions(manager, pool)), handler);
     }
 

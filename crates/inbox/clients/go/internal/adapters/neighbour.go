@@ -1,0 +1,27 @@
+//go:build ignore
+
+package main
+
+import (
+	"database/sql"
+	"fmt"
+	"time"
+)
+
+// sharePool sizes the pool, and starts a neighbour that borrows from it. tests/clients/neighbour.rs describes what
+// that prints.
+func sharePool(pool *sql.DB, workers int) {
+	size := 2*max(workers, 1) + 2
+	pool.SetMaxOpenConns(size)
+	pool.SetMaxIdleConns(size)
+	go func() {
+		for ; ; time.Sleep(100 * time.Millisecond) {
+			var id int
+			if err := pool.QueryRow("select serve_request(0.1)").Scan(&id); err != nil {
+				fmt.Printf("request failed %q\n", err)
+			} else {
+				fmt.Println("request stored", id)
+			}
+		}
+	}()
+}
