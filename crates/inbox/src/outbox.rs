@@ -56,6 +56,16 @@ pub async fn cancel(transaction: &Transaction<'_>, id: &str) -> Result<(), Outbo
 pub async fn cancel_timer(
     transaction: &Transaction<'_>,
     aggregate_type: &str,
+    aggregate_id: &str,
+    name: &str,
+) -> Result<(), OutboxError> {
+    cancel_timer_of(transaction, aggregate_type, aggregate_id, name).await
+}
+
+/// Like [`cancel_timer`], for any aggregate id that [`NewEvent::new`] accepts, such as a number.
+pub async fn cancel_timer_of(
+    transaction: &Transaction<'_>,
+    aggregate_type: &str,
     aggregate_id: impl Display,
     name: &str,
 ) -> Result<(), OutboxError> {

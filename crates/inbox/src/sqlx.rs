@@ -45,7 +45,7 @@ pub(crate) use std::convert::identity as trusted;
 
 pub(crate) use ::sqlx;
 use ::sqlx::{PgConnection, Postgres, Transaction};
-pub use calls::{cancel, cancel_timer, commit, emit, schedule};
+pub use calls::{cancel, cancel_timer, cancel_timer_of, commit, emit, schedule};
 
 use crate::error::Error;
 use crate::inbox::{Failed, Inbox, Message, Verdict};

@@ -16,7 +16,7 @@ pub(crate) mod query;
 pub(crate) use ::sqlx_0_9 as sqlx;
 pub(crate) use ::sqlx_0_9::AssertSqlSafe as trusted;
 use ::sqlx_0_9::{PgConnection, Postgres, Transaction};
-pub use calls::{cancel, cancel_timer, commit, emit, schedule};
+pub use calls::{cancel, cancel_timer, cancel_timer_of, commit, emit, schedule};
 
 #[cfg(feature = "consumer")]
 pub use crate::consumer::database::driver::sqlx_0_9::HandleSqlx;

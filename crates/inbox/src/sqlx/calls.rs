@@ -128,6 +128,16 @@ pub async fn cancel(transaction: &mut Transaction<'_, Postgres>, id: &str) -> Re
 pub async fn cancel_timer(
     transaction: &mut Transaction<'_, Postgres>,
     aggregate_type: &str,
+    aggregate_id: &str,
+    name: &str,
+) -> Result<(), OutboxError> {
+    cancel_timer_of(transaction, aggregate_type, aggregate_id, name).await
+}
+
+/// Like [`outbox::cancel_timer_of`](crate::outbox::cancel_timer_of), in an sqlx transaction.
+pub async fn cancel_timer_of(
+    transaction: &mut Transaction<'_, Postgres>,
+    aggregate_type: &str,
     aggregate_id: impl Display,
     name: &str,
 ) -> Result<(), OutboxError> {

@@ -36,7 +36,7 @@ fn complete_event() -> NewEvent {
 /// The functions of the two modules differ only in the type of the transaction.
 macro_rules! write_events {
     ($module:ident, $transaction:expr) => {{
-        use postrider_inbox::$module::{cancel, cancel_timer, emit, schedule};
+        use postrider_inbox::$module::{cancel, cancel_timer, cancel_timer_of, emit, schedule};
         let later = SystemTime::now() + Duration::from_secs(3600);
         assert_eq!(emit($transaction, complete_event()).await?, ID);
         emit($transaction, NewEvent::new("order", 7, "empty", ())).await?;
@@ -45,7 +45,9 @@ macro_rules! write_events {
         schedule($transaction, event("expired"), later, None).await?;
         schedule($transaction, event("expired"), later, None).await?;
         schedule($transaction, event("reminded"), later, Some("reminder")).await?;
-        cancel_timer($transaction, "order", "7", "reminder").await?;
+        cancel_timer_of($transaction, "order", 7, "reminder").await?;
+        // This argument compiles only if the parameter's type is `&str`, as it was in 0.5.0.
+        cancel_timer($transaction, "order", String::from("7").as_ref(), "reminder").await?;
     }};
 }
 
