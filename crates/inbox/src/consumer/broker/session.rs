@@ -446,7 +446,8 @@ impl Session {
 }
 
 impl Shared {
-    /// Fails unless a claim succeeds. It also waits for retries that are in trouble, which would end the subscription.
+    /// Fails unless a claim succeeds. It also waits for overdue retries, because the loop would otherwise give up
+    /// its new subscription at once.
     async fn wait_until_able(&self) -> Result<(), BoxError> {
         self.check_database().await?;
         while let Some((problem, _)) = self.health.database_problem() {

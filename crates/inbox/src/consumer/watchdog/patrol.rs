@@ -48,7 +48,7 @@ struct State {
     open: HashMap<i32, Watch>,
     /// The numbers of transactions whose connections were closed, and whose sessions may still hold locks.
     abandoned: VecDeque<i32>,
-    /// The number of answers at the time of the problem that the status shows, if there is one.
+    /// The count of answers when a problem was reported. A later answer can clear that problem.
     reported_at: Option<u64>,
 }
 

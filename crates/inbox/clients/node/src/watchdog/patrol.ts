@@ -45,7 +45,7 @@ export class Watchdog<T> {
   private isClosed = false;
   private isBeating = false;
   private nextBeatMs = 0;
-  /** The number of answers at the time of the problem that the status shows, if there is one. */
+  /** The count of answers when a problem was reported. A later answer can clear that problem. */
   private reportedAt?: number;
 
   /** @param beat Sends one round of heartbeats, and never rejects. */

@@ -60,7 +60,7 @@ class Watchdog:
         self._free_numbers: list[int] = []
         #: Connecting has passed a deadline. A short one would never let a driver try a URL's second host.
         self._connects_slowly = False
-        #: The number of answers at the time of the problem that the status shows, if there is one.
+        #: The count of answers when a problem was reported. A later answer can clear that problem.
         self._reported_at: int | None = None
         self._idle_for = 0.0
         self._lock = threading.Lock()

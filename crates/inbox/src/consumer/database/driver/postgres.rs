@@ -139,7 +139,7 @@ impl<H: Handle> RawTransaction for Transaction<'_, H> {
                         oldest_ping.set(self.inner.batch_execute("").fuse());
                     } else {
                         // The answer can be behind rows that the handler has not read, so the session must not become
-                        // idle meanwhile. The first poll sends the request.
+                        // idle meanwhile. Polling the future once is enough to send the request.
                         drop(self.inner.batch_execute("").now_or_never());
                     },
                 }
