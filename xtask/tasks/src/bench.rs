@@ -143,6 +143,7 @@ fn cases(arguments: &BenchArgs) -> Vec<Case> {
             Case { aggregates: 10, ..main },
             single,
             // With several events per aggregate in flight, order holds only while none is rejected.
+            Case { aggregates: 10, per_key: Some(128), ..main },
             Case { per_key: Some(128), ..single },
             Case { per_key: Some(2048), ..single },
             Case { per_key: None, ..single },

@@ -60,9 +60,18 @@ impl Case {
         }
     }
 
-    /// The number of events per round trip that per-aggregate ordering allows.
+    /// The number of events per round trip that per-aggregate ordering allows if the events are spread evenly.
     pub(super) fn out(&self) -> u32 {
         self.per_key.map_or(u32::MAX, |per_key| self.busy.unwrap_or(self.aggregates).saturating_mul(per_key))
+    }
+
+    /// The same for the backlog that was written. Its busiest aggregate decides how many round trips are needed.
+    pub(super) async fn order_limit(&self, sql: &Sql) -> Result<Option<f64>> {
+        let Some(per_key) = self.per_key else { return Ok(None) };
+        let query =
+            "select count(*)::float8 from postrider.outbox group by aggregate_id order by 1 desc limit 1";
+        let busiest: f64 = sql.query_one(query, &[]).await.context("find the busiest aggregate")?.get(0);
+        Ok(Some(f64::from(self.events) / (busiest / f64::from(per_key)).ceil()))
     }
 
     /// Shortens a case that is limited by round trips, so that it takes about as long as the others.

@@ -17,11 +17,18 @@ pub(super) fn drain(runs: &[Run]) {
     pair("bare publisher         events/s", 0, &|run| run.publisher.events_per_s);
     pair("      publisher        CPU µs/event", 1, &|run| run.publisher.own_us);
     pair("      broker           CPU µs/event", 1, &|run| run.publisher.broker_us);
+    pair("      both             busy cores", 2, &|run| run.publisher.busy_cores());
     pair("relay                  events/s", 0, &|run| run.relay.events_per_s);
     pair("      relay            CPU µs/event", 1, &|run| run.relay.own_us);
     pair("      walsender        CPU µs/event", 1, &|run| run.relay.walsender_us);
     pair("      broker           CPU µs/event", 1, &|run| run.relay.broker_us);
+    pair("      all three        busy cores", 2, &|run| run.relay.busy_cores());
     pair("      relay            peak RSS MiB", 1, &|run| run.relay.peak_rss_mib);
+    pair("      confirm          mean ms", 1, &|run| run.relay.confirm_ms);
+    pair("      unconfirmed      mean events", 1, &|run| run.relay.unconfirmed());
+    if let Some(limits) = runs.iter().map(|run| run.order_limit).collect::<Option<Vec<_>>>() {
+        line("      order allows     events per round trip", 1, &limits);
+    }
     pair("relay / bare publisher", 2, &Run::ratio);
     let extras: Vec<_> = runs.iter().filter_map(|run| run.extras.as_ref()).collect();
     if extras.is_empty() {
@@ -74,18 +81,19 @@ pub(super) struct Row {
 /// Prints the medians of all throughput cases as a Markdown table.
 pub(super) fn markdown(rows: &[Row]) {
     println!(
-        "| drain | round trip, ms | events/s | bare publisher | Debezium \
+        "| drain | round trip, ms | events/s | bare publisher | ratio | Debezium \
          | CPU µs per event: relay / walsender / broker | peak RSS, MiB |"
     );
-    println!("| --- | --- | --- | --- | --- | --- | --- |");
+    println!("| --- | --- | --- | --- | --- | --- | --- | --- |");
     for Row { case, rtt_ms, runs, debezium } in rows {
         let figure = |figure: &dyn Fn(&Run) -> f64| median(&runs.iter().map(figure).collect::<Vec<_>>());
         let rates: Vec<_> = debezium.iter().map(|run| run.events_per_s).collect();
         let debezium = if rates.is_empty() { String::new() } else { format!("{:.0}", median(&rates)) };
         println!(
-            "| {case} | {rtt_ms} | {:.0} | {:.0} | {debezium} | {:.0} / {:.0} / {:.0} | {:.0} |",
+            "| {case} | {rtt_ms} | {:.0} | {:.0} | {:.2} | {debezium} | {:.0} / {:.0} / {:.0} | {:.0} |",
             figure(&|run| run.relay.events_per_s),
             figure(&|run| run.publisher.events_per_s),
+            figure(&Run::ratio),
             figure(&|run| run.relay.own_us),
             figure(&|run| run.relay.walsender_us),
             figure(&|run| run.relay.broker_us),

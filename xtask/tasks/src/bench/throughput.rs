@@ -34,6 +34,8 @@ pub(super) struct Run {
     pub(super) publisher: Reading,
     /// The relay.
     pub(super) relay: Reading,
+    /// The mean number of events per round trip that the order of this backlog allows, if it is ordered.
+    pub(super) order_limit: Option<f64>,
     /// Present only for the first case.
     pub(super) extras: Option<Extras>,
 }
@@ -63,6 +65,20 @@ pub(super) struct Reading {
     pub(super) walsender_us: f64,
     pub(super) broker_us: f64,
     pub(super) peak_rss_mib: f64,
+    /// The mean time from publishing an event to its confirm. Only the relay reports it.
+    pub(super) confirm_ms: f64,
+}
+
+impl Reading {
+    /// The number of cores that the publishing process, the walsender and the broker kept busy together.
+    pub(super) fn busy_cores(&self) -> f64 {
+        self.events_per_s * (self.own_us + self.walsender_us + self.broker_us) / 1e6
+    }
+
+    /// The mean number of unconfirmed events, by Little's law.
+    pub(super) fn unconfirmed(&self) -> f64 {
+        self.events_per_s * self.confirm_ms / 1e3
+    }
 }
 
 /// The state shared by the measurements of a case.
@@ -94,6 +110,7 @@ pub(super) async fn drain(
         }
     }
     let (end, _) = case.write(&sql, OUTBOX).await?;
+    let order_limit = case.order_limit(&sql).await?;
     let drain = Drain { env, database, sql, case, end };
     let mut all = Vec::new();
     for run in 1..=runs {
@@ -122,7 +139,7 @@ pub(super) async fn drain(
         } else {
             None
         };
-        all.push(Run { publisher, relay, extras });
+        all.push(Run { publisher, relay, order_limit, extras });
     }
     env.remove(database).await?;
     Ok(all)
@@ -257,6 +274,7 @@ impl Drain<'_> {
         let peak_rss = u32::try_from(own.peak_rss_bytes / 1024).context("measure the relay's memory")?;
         // Wait for the acknowledgement, so that no duplicates can follow.
         self.env.acknowledged(&self.sql, slot, self.end).await?;
+        let confirm_ms = mean_confirm_ms(&relay).await?;
         let exit = relay.terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
         Ok(Reading {
@@ -265,6 +283,7 @@ impl Drain<'_> {
             walsender_us: self.case.us_per_event(walsender),
             broker_us: self.case.us_per_event(broker),
             peak_rss_mib: f64::from(peak_rss) / 1024.0,
+            confirm_ms,
         })
     }
 
@@ -317,13 +336,20 @@ impl Drain<'_> {
 
 impl fmt::Display for Reading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { events_per_s, own_us, walsender_us, broker_us, peak_rss_mib } = self;
+        let Self { events_per_s, own_us, walsender_us, broker_us, peak_rss_mib, .. } = self;
         write!(
             f,
             "{events_per_s:.0} events/s; CPU µs/event: own {own_us:.1}, walsender {walsender_us:.1}, "
         )?;
         write!(f, "broker {broker_us:.1}; peak RSS {peak_rss_mib:.1} MiB")
     }
+}
+
+/// Reads the mean of the relay's own histogram. It is 0 if the relay has delivered nothing.
+async fn mean_confirm_ms(relay: &Relay) -> Result<f64> {
+    let metrics = relay.metrics().await?;
+    let seconds = metrics.sum("postrider_publish_seconds_sum", &[])?;
+    Ok(seconds * 1e3 / metrics.sum("postrider_publish_seconds_count", &[])?.max(1.0))
 }
 
 /// Checks that both publishers send the same properties, header types and body size.

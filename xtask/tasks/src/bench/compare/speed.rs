@@ -72,5 +72,6 @@ async fn measure(env: &BenchEnv, case: &Case, engine: u32, walsender: u32, depth
         walsender_us: per_event(sender_after, sender),
         broker_us: per_event(broker_after, broker),
         peak_rss_mib: f64::from(peak_rss) / 1024.0,
+        ..Reading::default()
     })
 }
