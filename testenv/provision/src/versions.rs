@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Error, Result, bail};
 
-use crate::{binaries, conda, distribution, lack, unstable};
+use crate::{POSTGRES_PACKAGE, RABBITMQ_PACKAGE, apt, binaries, conda, distribution, lack, unstable};
 
 /// The environment variable that selects the default servers; see [`Versions`] for its values.
 pub const VARIABLE: &str = "TESTENV_SERVERS";
@@ -111,17 +111,28 @@ pub fn rabbitmq(version: &str) -> Result<PathBuf> {
 
 /// The system's PostgreSQL, or else the one that [`crate::servers`] has installed privately.
 pub(crate) fn default_postgres() -> Option<PathBuf> {
-    binaries::postgres()
-        .or_else(|| Some(conda::existing(&postgres_spec(CURRENT_POSTGRES))?.join("bin")))
-        .or_else(|| Some(distribution::existing()?.postgres))
+    binaries::postgres().or_else(|| {
+        conda::existing(&postgres_spec(CURRENT_POSTGRES))
+            .map(|folder| folder.join("bin"))
+            .or_else(|| Some(distribution::existing()?.postgres))
+            .filter(|_| !is_installable(POSTGRES_PACKAGE))
+    })
 }
 
 /// The system's RabbitMQ, or else the one that [`crate::servers`] has installed privately.
 pub(crate) fn default_rabbitmq() -> Option<PathBuf> {
-    binaries::rabbitmq()
-        .filter(|bin| binaries::erlang_program(bin, "epmd").is_some())
-        .or_else(|| Some(conda::existing(&rabbitmq_spec(CURRENT_RABBITMQ))?.join(CONDA_RABBITMQ)))
-        .or_else(|| Some(distribution::existing()?.rabbitmq))
+    binaries::rabbitmq().filter(|bin| binaries::erlang_program(bin, "epmd").is_some()).or_else(|| {
+        conda::existing(&rabbitmq_spec(CURRENT_RABBITMQ))
+            .map(|folder| folder.join(CONDA_RABBITMQ))
+            .or_else(|| Some(distribution::existing()?.rabbitmq))
+            .filter(|_| !is_installable(RABBITMQ_PACKAGE))
+    })
+}
+
+/// Whether [`crate::servers`] would install this system package. A private server must not take its place, or the default
+/// version would depend on whether a command with `--servers current` has run before.
+fn is_installable(package: &str) -> bool {
+    apt::usable() && !apt::is_installed(package)
 }
 
 fn postgres_spec(major: u32) -> String {
