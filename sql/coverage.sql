@@ -56,6 +56,14 @@
 -- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
 do $file$
 declare
+    -- Whoever runs this file, its new tables and functions go to the owner of the first of these functions that exists.
+    owned_like constant text[] := '{check_coverage, schema_version, emit}';
+    list_own_objects constant text := $list$
+        select array(
+            select 'table ' || oid::regclass from pg_class where relnamespace = to_regnamespace('postrider')
+                and relkind in ('r', 'p') and not relispartition and pg_get_userbyid(relowner) = current_user
+            union all select 'function ' || oid::regprocedure from pg_proc where pronamespace = to_regnamespace('postrider')
+                and prokind = 'f' and pg_get_userbyid(proowner) = current_user) $list$;
     describe_schema constant text := $describe$
         select array(
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
@@ -68,6 +76,10 @@ declare
     usual_checks constant text := current_setting('check_function_bodies');
     schema_before text[];
     schema_after text[];
+    existing_owner name;
+    own_before text[];
+    own_after text[];
+    own_object text;
 begin for attempt in 1..5 loop declare step text; begin
     perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
     -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
@@ -75,6 +87,10 @@ begin for attempt in 1..5 loop declare step text; begin
     perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
         set_config('check_function_bodies', 'off', true);
     execute describe_schema into schema_before;
+    execute list_own_objects into own_before;
+    select pg_get_userbyid(proowner) into existing_owner from pg_proc
+        where pronamespace = to_regnamespace('postrider') and proname = any (owned_like)
+        order by array_position(owned_like, proname::text) limit 1;
 -- The statements begin here.
 
 -- Extends the 32-bit ID of a finished transaction to 64 bits. The result can be too high for a row that was frozen more
@@ -835,6 +851,12 @@ grant execute on function postrider.full_xid, postrider.observe_coverage, postri
     postrider.position_origin, postrider.stored_position, postrider.store_position to public;
 
 -- The statements end here.
+    execute list_own_objects into own_after;
+    foreach own_object in array own_after loop
+        if existing_owner <> current_user and own_object <> all (own_before) then
+            execute format('alter %s owner to %I', own_object, existing_owner);
+        end if;
+    end loop;
     execute describe_schema into schema_after;
     if step is null and schema_after = schema_before then
         raise sqlstate 'PR000';

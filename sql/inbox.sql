@@ -5,7 +5,7 @@
 -- The consumer logs in as a member of postrider_consumer and runs:
 --
 --     begin;
---     select postrider.inbox_claim('report-worker', 'E-42', content => $1);   -- its first statement
+--     select postrider.inbox_claim('report-worker', 'E-42', content => decode($1, 'hex'));   -- its first statement
 --     ... on 'process': the work, in this transaction; on 'duplicate' or 'stale': nothing ...
 --     commit;                                                                 -- then acknowledge
 --
@@ -27,6 +27,14 @@
 -- and rolls back if nothing has changed, so that no lock remains. See "Changing the schema" in docs/development.md.
 do $file$
 declare
+    -- Whoever runs this file, its new tables and functions go to the owner of the first of these functions that exists.
+    owned_like constant text[] := '{inbox_claim}';
+    list_own_objects constant text := $list$
+        select array(
+            select 'table ' || oid::regclass from pg_class where relnamespace = to_regnamespace('postrider')
+                and relkind in ('r', 'p') and not relispartition and pg_get_userbyid(relowner) = current_user
+            union all select 'function ' || oid::regprocedure from pg_proc where pronamespace = to_regnamespace('postrider')
+                and prokind = 'f' and pg_get_userbyid(proowner) = current_user) $list$;
     describe_schema constant text := $describe$
         select array(
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
@@ -39,6 +47,10 @@ declare
     usual_checks constant text := current_setting('check_function_bodies');
     schema_before text[];
     schema_after text[];
+    existing_owner name;
+    own_before text[];
+    own_after text[];
+    own_object text;
 begin for attempt in 1..5 loop declare step text; begin
     perform pg_advisory_xact_lock(hashtextextended('postrider init', 0));
     -- A wait ends before deadlock_timeout, except that the last is long enough for autovacuum to yield. Checking the
@@ -46,6 +58,10 @@ begin for attempt in 1..5 loop declare step text; begin
     perform set_config('lock_timeout', case when attempt < 5 then '700ms' else '1500ms' end, true),
         set_config('check_function_bodies', 'off', true);
     execute describe_schema into schema_before;
+    execute list_own_objects into own_before;
+    select pg_get_userbyid(proowner) into existing_owner from pg_proc
+        where pronamespace = to_regnamespace('postrider') and proname = any (owned_like)
+        order by array_position(owned_like, proname::text) limit 1;
 -- The statements begin here.
 
 create schema if not exists postrider;
@@ -138,10 +154,43 @@ end if;
 
 grant usage on schema postrider to postrider_consumer;
 
--- Raises unless the isolation level is allowed and the arguments can identify a message.
+-- Raises if an administrator has frozen the database or the server with default_transaction_read_only, for example in
+-- order to copy it. The libraries begin their transactions READ WRITE to override a role's default, so PostgreSQL would
+-- accept their writes, and they would acknowledge messages whose effects the copy lacks. They treat this error as an outage.
+--
+-- The catalog is read before pg_settings, because it also shows a freeze behind a role's own default, and the end of a
+-- freeze that a pooled session has outlived. A session in which the setting is off is never refused.
+create or replace function postrider.inbox_require_writable()
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    if current_setting('default_transaction_read_only') = 'off' then
+        return;
+    end if;
+    if coalesce(
+        (select split_part(entry, '=', 2)::boolean from pg_db_role_setting s, unnest(s.setconfig) entry
+            where s.setrole = 0 and s.setdatabase in (0, (select oid from pg_database where datname = current_database()))
+            and starts_with(entry, 'default_transaction_read_only=')
+            order by s.setdatabase desc limit 1),
+        (select s.source in ('configuration file', 'command line') from pg_settings s
+            where s.name = 'default_transaction_read_only'))
+    then
+        raise exception 'the inbox is read-only, because default_transaction_read_only is on for this database or server'
+            using errcode = 'read_only_sql_transaction', hint = format(
+                'To let this consumer write nevertheless, run: alter role %I set default_transaction_read_only = off',
+                session_user);
+    end if;
+end
+$$;
+revoke execute on function postrider.inbox_require_writable from public;
+
+-- Raises unless the database may be written to, the isolation level is allowed, and the arguments can identify a message.
 create or replace function postrider.inbox_check(consumer text, message_id text, source text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
+    -- The test saves a call for each message.
+    if current_setting('default_transaction_read_only') = 'on' then
+        perform postrider.inbox_require_writable();
+    end if;
     if current_setting('transaction_isolation') not in ('read committed', 'read uncommitted')
         and current_setting('postrider.any_isolation', true) is distinct from 'on'
     then
@@ -224,6 +273,7 @@ begin
     -- A new message with valid arguments and no sequence number needs one statement. All other cases, including
     -- a conflict here, are decided below.
     if inbox_claim.aggregate is null and inbox_claim.seq is null
+        and current_setting('default_transaction_read_only') = 'off'
         and (current_setting('transaction_isolation') = 'read committed'
             or current_setting('postrider.any_isolation', true) = 'on')
         and octet_length(inbox_claim.consumer) between 1 and 255
@@ -873,6 +923,7 @@ begin
     if inbox_prune.older_than is null or inbox_prune.batch is null or inbox_prune.batch < 1 then
         raise exception 'older_than and batch (from 1) must be given' using errcode = 'PR004';
     end if;
+    perform postrider.inbox_require_writable();
     -- The other consumers are examined only when the unfinished ones no longer fill a batch.
     for place in select * from postrider.inbox_pruning p
         where p.older_than = inbox_prune.older_than and (next is null or p.consumer = next)
@@ -899,11 +950,17 @@ grant execute on function postrider.inbox_prune to postrider_consumer;
 
 -- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
 create or replace function postrider.inbox_schema_version()
-returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 10 $$;
+returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 11 $$;
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 
 -- The statements end here.
+    execute list_own_objects into own_after;
+    foreach own_object in array own_after loop
+        if existing_owner <> current_user and own_object <> all (own_before) then
+            execute format('alter %s owner to %I', own_object, existing_owner);
+        end if;
+    end loop;
     execute describe_schema into schema_after;
     if step is null and schema_after = schema_before then
         raise sqlstate 'PR000';

@@ -23,7 +23,7 @@ use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{operator, preflight, source};
 
-pub use database::{check_message_ids, foreign_logins};
+pub use database::{check_message_ids, foreign_logins, untracked_sessions};
 pub use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
 
 const CONNECT: &str = "connect for replication";

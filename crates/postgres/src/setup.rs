@@ -2,6 +2,7 @@
 
 mod apply;
 pub(crate) mod init;
+mod owners;
 pub(crate) mod plan;
 mod polling;
 pub(crate) mod recover;
@@ -14,6 +15,7 @@ pub use init::{
     inbox_plan, init_inbox, init_plan, init_polling, init_roles, init_with_backfill, owner_backup_problem,
     published_tables, roles_plan_for,
 };
+pub use owners::mixed_owners;
 pub(crate) use plan::changed_objects;
 pub use polling::polling_plan;
 pub use recover::{dismiss_gaps, record_moved_slot, repair};

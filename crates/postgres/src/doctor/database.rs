@@ -1,5 +1,5 @@
 //! The checks that run their own queries on the database: Postrider's objects, the polling source, colliding message ids,
-//! and the logins of other services.
+//! the logins of other services, and what the consumers can see of each other's sessions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
 use crate::connect::privileges;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason};
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::cloud::{self, PROVIDER};
 use crate::preflight::coverage::PollerFacts;
 use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
@@ -217,4 +218,27 @@ pub async fn foreign_logins(admin: &Admin) -> Result<Vec<String>, Error> {
     let rows =
         admin.query("look for logins of other databases", Operation::Relay, FOREIGN_LOGINS, &[]).await?;
     Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+/// Reports that a server with an inbox does not record the state of its sessions. The consumers end the session of a frozen
+/// process only if they can see that it is waiting for its client.
+pub async fn untracked_sessions(admin: &Admin) -> Result<Option<FatalProblem>, Error> {
+    // A setting of this session's own role or connection does not affect the consumers.
+    let statement = format!(
+        "select {PROVIDER} as provider,
+             case source when 'database' then quote_ident(current_database()) end as database
+         from pg_settings where name = 'track_activities' and setting = 'off'
+             and source in ('configuration file', 'command line', 'database') and to_regrole('postrider_consumer') is not null"
+    );
+    let rows = admin.query("read track_activities", Operation::Relay, &statement, &[]).await?;
+    Ok(rows.first().map(|row| {
+        let provider =
+            row.get::<_, Option<&str>>("provider").and_then(|name| serde_json::from_value(name.into()).ok());
+        let fixes = match row.get::<_, Option<&str>>("database") {
+            Some(database) => vec![format!("alter database {database} reset track_activities")],
+            None => cloud::set(provider, "track_activities", "on"),
+        };
+        let why = "consumers cannot end the sessions of a frozen process, so its messages stay blocked";
+        FatalProblem::new(Reason::Rights, "track_activities is off", why).fixes(fixes)
+    }))
 }

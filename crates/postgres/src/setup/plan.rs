@@ -11,7 +11,9 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::source_kind::Source;
 use crate::sql::quote::comma_list;
-use crate::sql::schema::{INBOX_SCRIPTS, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL, SQL_FILES};
+use crate::sql::schema::{
+    INBOX_SCRIPTS, PARTITIONED_SQL, POLLING_SQL, RELAY_SCRIPTS, ROLES_SQL, SQL_FILES, owned_like,
+};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// One step of `init`.
@@ -126,8 +128,41 @@ impl Catalog {
         self.facts.contains(&format!("exists {name}"))
     }
 
+    /// The objects of a script. As in the script's frame, a new one goes to the owner of the existing functions. Those may
+    /// run as their owner and must be able to use it, and no new function may run as a more powerful role.
     fn objects(&self, script: &str) -> Vec<Object> {
-        objects(script, &self.due)
+        let mut objects = objects(script, &self.due);
+        let Some(existing_owner) = owned_like(script).find_map(|function| self.owner_of(function)) else {
+            return objects;
+        };
+        for object in &mut objects {
+            if let Some(new) = self.name_if_new(object) {
+                // A function that gets another parameter keeps its owner.
+                let owner = self.owner_of(&object.name).unwrap_or(existing_owner);
+                object.sql = format!("{};\nalter {new} owner to {owner}", object.sql);
+            }
+        }
+        objects
+    }
+
+    /// The quoted name of a function's owner.
+    fn owner_of(&self, function: &str) -> Option<&str> {
+        let prefix = format!("owner {function} ");
+        self.facts.iter().filter_map(|fact| fact.strip_prefix(&prefix)).min()
+    }
+
+    /// The kind and the name of a table or function that does not exist yet, as `alter` takes them.
+    fn name_if_new(&self, object: &Object) -> Option<String> {
+        let name = &object.name;
+        match object.kind {
+            Kind::Table if !self.exists(name) => Some(format!("table postrider.{name}")),
+            Kind::Function => {
+                let parameters = object.parameters()?;
+                let is_new = !self.exists(&format!("{name}/{}", parameters.len()));
+                is_new.then(|| format!("function postrider.{name}({})", comma_list(&parameters)))
+            }
+            _ => None,
+        }
     }
 
     fn is_current(&self, object: &Object) -> bool {

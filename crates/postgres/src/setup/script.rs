@@ -36,6 +36,24 @@ pub(super) struct Object {
     pub(super) sql: String,
 }
 
+impl Object {
+    /// The parameters of a function as `alter function` takes them, which is without defaults and results.
+    pub(super) fn parameters(&self) -> Option<Vec<String>> {
+        let (_, definition) =
+            self.sql.split_once(&format!("create or replace function postrider.{}(", self.name))?;
+        let code = definition.lines().filter_map(|line| line.split("--").next());
+        let code = code.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+        let mut depth = 1;
+        let end = code.find(|c| {
+            depth += i32::from(c == '(') - i32::from(c == ')');
+            depth == 0
+        })?;
+        let inputs = split_list(&code[..end])
+            .filter(|parameter| !parameter.is_empty() && !parameter.starts_with("out "));
+        Some(inputs.filter_map(|parameter| parameter.split(" default ").next()).map(str::to_owned).collect())
+    }
+}
+
 /// Describes the schema `postrider` as one text per fact. It needs no privileges.
 pub(super) const CATALOG: &str = "
 with n as (select * from pg_namespace where nspname = 'postrider'),
@@ -50,6 +68,7 @@ select 'exists ' || name from objects
 union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'security ' || proname || case when prosecdef then ' definer' else ' invoker' end from p
+union all select 'owner ' || proname || ' ' || proowner::regrole from p
 union all select 'protected ' || proname from p where not has_function_privilege('public', oid, 'execute')
 union all select 'default ' || proname || ' ' || call[1]
     from p, regexp_matches(pg_get_function_arguments(p.oid), '([a-z0-9_.]+[(][)])', 'g') call
@@ -281,6 +300,18 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
         assert_eq!(function.facts, ["body f b", "security f invoker", "default f g()"]);
         assert_eq!((check.is_due, &*check.name, &*check.sql), (false, "t", "alter table t add constraint c"));
         assert!(super::objects(script, &["two"].into())[0].sql.ends_with("$$"));
+    }
+
+    #[test]
+    fn parameters_are_listed_without_defaults_and_results() {
+        let script = "create or replace function postrider.f(
+            a uuid default g(1, 2),  -- a comment, with (a parenthesis
+            b numeric(9, 2), out c text
+        ) language sql as $$b$$;
+        create or replace function postrider.g() returns table (a text) language sql as $$b$$;";
+        let [f, g] = &objects(script)[..] else { panic!("two objects") };
+        assert_eq!(f.parameters().expect("a function"), ["a uuid", "b numeric(9, 2)"]);
+        assert_eq!(g.parameters(), Some(Vec::new()));
     }
 
     #[test]

@@ -91,6 +91,14 @@ fn unframe(script: &str) -> Option<(&str, &str, &str)> {
     Some((head, statements, end))
 }
 
+const OWNED_LIKE: &str = "\n    owned_like constant text[] := '{";
+
+/// The functions that a file's frame names. The file's new objects go to the owner of the first one that exists.
+pub(crate) fn owned_like(script: &str) -> impl Iterator<Item = &str> {
+    let list = script.split_once(OWNED_LIKE).and_then(|(_, rest)| rest.split('}').next());
+    list.unwrap_or_default().split_terminator(", ")
+}
+
 /// Splits a script into statements, without its frame, leading comments and final semicolons. A statement ends at a line
 /// that ends with a semicolon outside `$$` quotes, and an `if` block at the first such line that is `end if`.
 pub(crate) fn statements(script: &str) -> Vec<&str> {
@@ -152,11 +160,13 @@ mod tests {
     fn all_files_have_the_same_frame() {
         let frame = |script| {
             let (head, _, end) = unframe(script)?;
-            Some((head.split_once("\ndo $file$")?.1, end))
+            let (before, rest) = head.split_once("\ndo $file$")?.1.split_once(OWNED_LIKE)?;
+            Some((before, rest.split_once('}')?.1, end))
         };
         assert!(frame(SCHEMA_SQL).is_some());
         for (name, script) in SQL_FILES {
             assert_eq!(frame(script), frame(SCHEMA_SQL), "{name}");
+            assert!(owned_like(script).all(|function| defines("function", function)), "{name}");
         }
     }
 

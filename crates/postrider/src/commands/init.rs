@@ -104,7 +104,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if !init.verbose {
         print(&format!("outbox: {}\n", table_list(target.tables())))?;
     }
-    warn_about_backups(&admin).await?;
+    warn_about_privileges(&admin).await?;
     let is_read = Box::pin(handover::add_tables(config, &admin, &target, source, &added)).await?;
     Box::pin(handle_existing_rows(config, init, &admin, target, is_read)).await
 }
@@ -118,7 +118,7 @@ async fn init_inbox(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
         let mut summary = Summary::new(init.verbose);
         setup::init_inbox(&admin, &mut |progress| summary.add(progress)).await?;
         summary.print_inbox();
-        warn_about_backups(&admin).await?;
+        warn_about_privileges(&admin).await?;
         print("next: grant postrider_consumer to the role that your consumer logs in as\n")?;
     }
     Ok(ExitCode::SUCCESS)
@@ -151,7 +151,10 @@ async fn check_subscribers(
     Ok(())
 }
 
-async fn warn_about_backups(admin: &Admin) -> anyhow::Result<()> {
+async fn warn_about_privileges(admin: &Admin) -> anyhow::Result<()> {
+    for problem in postrider_postgres::internal::setup::mixed_owners(admin).await? {
+        notice(&problem.to_string());
+    }
     if let Some(problem) = postrider_postgres::internal::setup::owner_backup_problem(admin).await? {
         notice(&problem.to_string());
     }

@@ -7,6 +7,7 @@ mod deferred_model;
 mod deferred_progress;
 mod encodings;
 mod fixture;
+mod freeze;
 mod prune;
 mod round_trips;
 mod sequence;

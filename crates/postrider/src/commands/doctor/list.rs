@@ -339,6 +339,12 @@ findings! {
 140 NoPartition "partition_missing" "warning"
     "The outbox has [daily partitions](retention.md#daily-partitions), but none for tomorrow, and the relay does not prune."
     "Set `prune.older_than`, or run `postrider prune` every day."
+150 MixedOwners "mixed_owners" "warning"
+    "A function that runs as its owner may not use a function or table of [another owner](database.md#owners)."
+    "The printed `alter … owner to`"
+151 UntrackedSessions "track_activities" "warning"
+    "`track_activities` is off, so consumers cannot end the sessions of a frozen process."
+    "`alter system set track_activities`"
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

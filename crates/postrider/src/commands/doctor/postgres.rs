@@ -1,6 +1,6 @@
 //! Runs the PostgreSQL checks and converts their results to findings.
 
-use postrider_postgres::internal::{Workload, doctor, operator, preflight, quarantine};
+use postrider_postgres::internal::{Workload, doctor, operator, preflight, quarantine, setup};
 use postrider_postgres::{
     self as postgres, Admin, Error, FatalProblem, FindingCode, Reason, RelayTarget, Severity,
 };
@@ -94,6 +94,14 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
     match preflight::untrusted_code(&admin, &target).await {
         Ok(problems) => findings.extend(warnings(Code::UntrustedFunction, problems)),
+        Err(error) => findings.push(from_error(error)),
+    }
+    match setup::mixed_owners(&admin).await {
+        Ok(problems) => findings.extend(warnings(Code::MixedOwners, problems)),
+        Err(error) => findings.push(from_error(error)),
+    }
+    match doctor::untracked_sessions(&admin).await {
+        Ok(problem) => findings.extend(warnings(Code::UntrackedSessions, Vec::from_iter(problem))),
         Err(error) => findings.push(from_error(error)),
     }
     findings.extend(foreign_logins(&admin).await.unwrap_or_else(|error| Some(from_error(error))));

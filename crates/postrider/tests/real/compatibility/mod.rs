@@ -10,6 +10,7 @@
 mod deferred;
 mod extended;
 mod interface;
+mod owners;
 mod record;
 mod scenario;
 mod statements;

@@ -21,6 +21,7 @@ use anyhow::{Result, ensure};
 
 /// The test files that cause findings.
 const TEST_SOURCES: &[&str] = &[
+    include_str!("../compatibility/owners.rs"),
     include_str!("../connections/pooler.rs"),
     include_str!("../failover/promotion.rs"),
     include_str!("../failover/standby_settings.rs"),

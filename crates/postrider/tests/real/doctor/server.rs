@@ -15,7 +15,12 @@ use crate::support::{TestEnv, expect};
 const TOGETHER: [&str; 7] = ["PR-039", "PR-040", "PR-041", "PR-043", "PR-046", "PR-047", "PR-048"];
 
 /// The cases run in order. Those that depend on the amount of retained WAL start with a new slot.
-const CASES: [Case; 5] = [
+const CASES: [Case; 6] = [
+    Case::with_printed_fix(
+        "PR-151",
+        &["postrider init --inbox", "alter system set track_activities = off", "{reload}"],
+        &[],
+    ),
     Case::with_printed_fix("PR-038", &["alter system reset max_slot_wal_keep_size", "{reload}"], &[]),
     Case {
         number: "PR-036",
