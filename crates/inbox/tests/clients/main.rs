@@ -16,4 +16,5 @@ mod remote_service;
 mod rust_driver;
 mod rust_log;
 mod testing;
+mod text_parameters;
 mod traffic;
