@@ -93,6 +93,7 @@ side_by_side! {
     outages::a_long_parking_outage_costs_one_delivery,
     outages::a_deleted_queue_is_consumed_again_and_a_silent_broker_does_not_block_shutdown,
     outages::heartbeats_continue_during_a_long_handler_and_detect_a_silent_broker,
+    sessions::a_frozen_database_is_an_outage,
     handover::a_hung_call_delays_only_its_aggregate_in_other_replicas,
     handover::a_replica_without_its_database_gives_up_its_partitions,
     healthy::short_statements_through_a_full_pooler_run_once,

@@ -43,6 +43,23 @@ pub(super) async fn role_defaults_are_overridden(subject: Subject) -> Result<()>
     Ok(())
 }
 
+/// An administrator freezes the database in order to copy it. A message that is acknowledged then would be missing in the copy.
+pub(super) async fn a_frozen_database_is_an_outage(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let database = env.text("select quote_ident(current_database())").await?;
+    env.execute(&format!("alter database {database} set default_transaction_read_only = on")).await?;
+    env.send(["E-1", "E-2"].map(message)).await?;
+    let consumer = subject.start(&env).await?;
+    consumer.wait_logged("default_transaction_read_only is on").await?;
+    sleep(Duration::from_secs(1)).await;
+    let written = "select (select count(*) from postrider.inbox) + (select count(*) from handled)";
+    assert_eq!(env.text(written).await?, "0");
+
+    env.execute(&format!("alter database {database} reset default_transaction_read_only")).await?;
+    env.expect_handled("E-1 E-2").await?;
+    env.expect_no_failure().await
+}
+
 pub(super) async fn a_transaction_pooler_works_and_keeps_no_state(subject: Subject) -> Result<()> {
     let env = TestEnv::new().await?;
     let consumer = Subject { mode: Mode { pooled: true, ..subject.mode }, ..subject }.start(&env).await?;
