@@ -22,6 +22,7 @@ pub(crate) const SQL_FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../s
 pub(crate) enum Release {
     V0_4,
     V0_5,
+    V0_6,
 }
 
 impl Release {
@@ -29,6 +30,7 @@ impl Release {
         match self {
             Self::V0_4 => "4fbec4a7",
             Self::V0_5 => "0867ab51",
+            Self::V0_6 => "f2b0323f",
         }
     }
 }
@@ -149,7 +151,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 2] = [const { OnceCell::const_new() }; 2];
+        static CHECKOUTS: [OnceCell<PathBuf>; 3] = [const { OnceCell::const_new() }; 3];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;

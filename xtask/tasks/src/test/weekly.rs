@@ -35,7 +35,7 @@ const WEEKLY: &[&str] = &[
     "inbox/clients conformance::complement::",
     // This test keeps a synchronous standby away for three minutes. CI makes the same checks for 40 seconds.
     "inbox/clients conformance::synchronous_commit::sessions_stay_bounded",
-    // These tests build three more libraries of 0.4.0 and of 0.5.0. CI runs the Python library of each release.
+    // These tests build more libraries of earlier releases. CI runs the Python libraries of 0.4.0 and of the latest release.
     "inbox/clients conformance::released::other_",
     // Each of these tests installs another ORM or framework. CI runs the same scenarios with one ORM for each language and
     // with two frameworks.

@@ -1,11 +1,11 @@
 //! The libraries of 0.4.0 work with today's SQL functions, because a database is upgraded before its consumers. Those of
-//! 0.5.0 also work beside today's, as they do during a deployment.
+//! later releases also work beside today's, as they do during a deployment.
 //!
 //! The Rust library is left out, because its driver is compiled into this program.
 
 use anyhow::Result;
 
-use super::{deferred, handlers, replicas, run_all};
+use super::{deferred, handlers, replicas, run_all, sessions};
 use crate::env::TestEnv;
 use crate::loops::{Loop, Subject};
 use crate::modes::{Mode, Variant};
@@ -24,12 +24,18 @@ async fn other_libraries_work() -> Result<()> {
 
 #[tokio::test]
 async fn the_python_library_works_beside_its_successor() -> Result<()> {
-    check_beside_successors(&[Loop::Python]).await
+    check_beside_successors(&[Loop::Python], Release::V0_6).await
 }
 
 #[tokio::test]
 async fn other_libraries_work_beside_their_successors() -> Result<()> {
-    check_beside_successors(&[Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java]).await
+    check_beside_successors(&[Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java], Release::V0_6).await
+}
+
+#[tokio::test]
+async fn other_releases_work_beside_todays_libraries() -> Result<()> {
+    let loops = [Loop::Python, Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java];
+    check_beside_successors(&loops, Release::V0_5).await
 }
 
 fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
@@ -38,8 +44,8 @@ fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
 }
 
 /// Each version must recognise the other's heartbeats, and end the other's sessions once those stop.
-async fn check_beside_successors(loops: &[Loop]) -> Result<()> {
-    run_all(subjects(loops, Release::V0_5), async |released| {
+async fn check_beside_successors(loops: &[Loop], release: Release) -> Result<()> {
+    run_all(subjects(loops, release), async |released| {
         let old = released.deferring();
         let new = Subject { mode: Mode { variant: Variant::Plain, ..old.mode }, ..old };
         // A build in the middle of a scenario would leave the first process alone for minutes.
@@ -48,6 +54,7 @@ async fn check_beside_successors(loops: &[Loop]) -> Result<()> {
             Box::pin(handlers::check_frozen_and_slow(old, new, "")),
             Box::pin(handlers::check_frozen_and_slow(new, old, "")),
             Box::pin(replicas::check_deployment(old)),
+            Box::pin(sessions::a_frozen_database_is_an_outage(old)),
         )
         .map(drop)
     })
@@ -60,6 +67,7 @@ async fn check(loops: &[Loop]) -> Result<()> {
             Box::pin(deferred::check_outage(subject)),
             Box::pin(deferred::check_crashes(subject)),
             Box::pin(check_busy_aggregate(subject)),
+            Box::pin(sessions::a_frozen_database_is_an_outage(subject)),
         )
         .map(drop)
     })
