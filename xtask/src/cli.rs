@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub use bench::{BenchArgs, HttpLoadArgs, Other, PublisherArgs};
-pub use checks::{FuzzArgs, MutantsArgs, TestArgs};
+pub use checks::{CompatArgs, FuzzArgs, MutantsArgs, TestArgs};
 pub use dist::{DistArgs, Part};
 pub use scenarios::{ChaosArgs, DemoArgs, FailoverArgs, InteropArgs, ModelArgs};
 
@@ -72,6 +72,8 @@ pub enum Task {
     Book,
     /// Check that the library crates still offer the API of the latest release
     Semver,
+    /// Run the latest release's own tests and examples against today's consumer libraries
+    Compat(CompatArgs),
     /// Run `postrider slot` from this checkout
     #[command(disable_help_flag = true)]
     Slot {

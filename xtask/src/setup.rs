@@ -4,7 +4,7 @@ use anyhow::Result;
 use provision::interactive;
 use provision::versions::Versions;
 use xtask::cli::{
-    BenchArgs, ChaosArgs, Consent, DemoArgs, HttpLoadArgs, InteropArgs, ModelArgs, Task, TestArgs,
+    BenchArgs, ChaosArgs, CompatArgs, Consent, DemoArgs, HttpLoadArgs, InteropArgs, ModelArgs, Task, TestArgs,
 };
 
 /// Finds or installs what `task` needs.
@@ -21,6 +21,7 @@ pub(crate) fn provide(task: &Task) -> Result<()> {
         | Task::Servers(Consent { yes }) => interactive::servers(*yes).map(drop),
         Task::Logins => interactive::servers(true).map(drop),
         Task::Interop(InteropArgs { yes, .. })
+        | Task::Compat(CompatArgs { yes, .. })
         | Task::Install(Consent { yes })
         | Task::Picture(Consent { yes }) => interactive::servers_and_languages(*yes).map(drop),
         Task::Alerts(Consent { yes }) => interactive::servers_and_prometheus(*yes),

@@ -37,6 +37,26 @@ pub struct TestArgs {
     pub cargo: Vec<OsString>,
 }
 
+/// The arguments of `cargo xtask compat`.
+#[derive(clap::Args, Default)]
+pub struct CompatArgs {
+    /// Run only the tests whose name, as shown by --list, contains one of these strings, such as `java`
+    #[arg(value_name = "FILTER")]
+    pub filters: Vec<String>,
+    /// Take the tests and examples from this Git revision instead of the latest release
+    #[arg(long, value_name = "REVISION")]
+    pub release: Option<String>,
+    /// Take the libraries and the SQL files from this Git revision instead of the working tree
+    #[arg(long, value_name = "REVISION")]
+    pub libraries: Option<String>,
+    /// Print the names of the selected tests without running them
+    #[arg(long)]
+    pub list: bool,
+    /// Install missing packages without asking
+    #[arg(long)]
+    pub yes: bool,
+}
+
 /// The arguments of `cargo xtask fuzz`.
 #[derive(clap::Args)]
 pub struct FuzzArgs {

@@ -8,7 +8,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Everyday", &["demo", "check", "test", "shop", "slot"]),
     ("Set-up", &["install", "servers"]),
-    ("Checks", &["ci", "tidy", "semver", "audit"]),
+    ("Checks", &["ci", "tidy", "semver", "compat", "audit"]),
     ("Long scenarios", &["chaos", "model", "failover", "alerts", "logins", "interop", "fuzz", "mutants"]),
     ("Measurements", &["bench", "http-load"]),
     ("Generated files and packages", &["book", "dashboard", "picture", "corpus", "dist"]),

@@ -17,7 +17,7 @@ use xtask::workspace;
 use crate::cargo_tool;
 
 /// The Git revision of the latest release.
-const RELEASE: &str = "f2b0323f";
+pub(crate) const RELEASE: &str = "f2b0323f";
 /// Each version of the tool reads the rustdoc output of only a few Rust versions.
 const TOOL_VERSION: &str = "0.51.0";
 

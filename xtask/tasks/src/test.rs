@@ -2,6 +2,7 @@
 
 mod binaries;
 mod checks;
+pub(crate) mod compat;
 mod demo;
 mod features;
 mod libtest;
@@ -38,7 +39,8 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
         filters: arguments.filters,
     };
     let checks = Check::ALL.into_iter().filter(|check| {
-        selection.second_tier && selection.source == Source::Wal && selection.matches(check.name())
+        let is_in_tier = if check.is_weekly() { selection.weekly } else { selection.second_tier };
+        is_in_tier && selection.source == Source::Wal && selection.matches(check.name())
     });
     let checks: Vec<_> = checks.collect();
     let targets = if selection.needs_all_tools() { Targets::All } else { Targets::FirstTier };

@@ -54,7 +54,7 @@ pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
 }
 
 /// Builds the targets that `arguments` select, and lists their tests.
-fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
+pub(super) fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
     cargo.args(["test", "--workspace", super::features::argument(), "--no-run"]).args(arguments);
     cargo.arg("--message-format=json-render-diagnostics");
