@@ -1,9 +1,26 @@
-//! Describes a route, and says how to give it a queue.
+//! Describes a route, and says how to make it work.
 
+use crate::health::Failing;
 use crate::output::shell::quoted;
 
 pub(super) fn describe(exchange: &str, routing_key: &str) -> String {
     format!("exchange {exchange:?}, routing key {routing_key:?}")
+}
+
+/// What an operator can do about a route that keeps failing, if the reason tells.
+pub(super) fn cure(failure: &Failing) -> Option<String> {
+    let (exchange, routing_key) = failure.route()?;
+    if failure.is_unrouted() {
+        return Some(binding_step(exchange, routing_key));
+    }
+    failure.closes_channel().then(|| exchange_step(exchange))
+}
+
+pub(super) fn exchange_step(exchange: &str) -> String {
+    format!(
+        "declare the exchange {exchange:?} and let the relay's user write to it, or correct its name in \
+         rabbitmq.exchange or rabbitmq.routes"
+    )
 }
 
 pub(super) fn binding_step(exchange: &str, routing_key: &str) -> String {

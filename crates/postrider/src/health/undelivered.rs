@@ -81,7 +81,7 @@ impl Undelivered {
             Reason::Unrouted => "no queue is bound for its routing key",
             Reason::Nacked => "RabbitMQ rejects it",
             Reason::Unconfirmed => "RabbitMQ does not confirm it",
-            Reason::ChannelClosed => "RabbitMQ closes the channel when it is published",
+            Reason::ChannelClosed => "its exchange is missing, or the user may not publish to it",
             Reason::ConnectionClosed => "RabbitMQ closes the connection when it is published",
             Reason::MissingColumn => "a required column is missing",
             Reason::NullColumn => "a required column is NULL",
@@ -117,6 +117,10 @@ impl Failing {
 
     pub(crate) fn is_unrouted(&self) -> bool {
         self.reason == Reason::Unrouted.as_str()
+    }
+
+    pub(crate) fn closes_channel(&self) -> bool {
+        self.reason == Reason::ChannelClosed.as_str()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::queues::Route;
 use super::{Event, ID, State};
+use crate::commands::route;
 use crate::health::Failing;
 use crate::output::shell::quoted;
 
@@ -65,10 +66,9 @@ fn reported_failure(event: &Event, failing: &[Failing]) -> Option<(String, Strin
         Some(failure) => (failure, "its route"),
         None => (failing.iter().find(has_aggregate)?, "its aggregate"),
     };
-    let route = failure.route().map(|(exchange, key)| Route::new(exchange, key))?;
-    let cause =
-        format!("an event of {subject} keeps failing because {} ({})", failure.cause, route.describe());
-    Some((cause, if failure.is_unrouted() { route.binding_step() } else { ASK_STATUS.to_owned() }))
+    let place = failure.route().map(|(exchange, key)| route::describe(exchange, key))?;
+    let cause = format!("an event of {subject} keeps failing because {} ({place})", failure.cause);
+    Some((cause, route::cure(failure).unwrap_or_else(|| ASK_STATUS.to_owned())))
 }
 
 fn rejecting_queue(event: &Event) -> Option<(String, String)> {
@@ -106,6 +106,16 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
         ("unrouted", _) => {
             let bind = bind.or_else(|| event.routes.first().map(Route::binding_step)).unwrap_or_default();
             (None, format!("{bind}; then run: {retry} (with --remap if the configuration has changed)"))
+        }
+        ("channel_closed", _) if !event.routes.is_empty() => {
+            let exchange = &event.routes[0].exchange;
+            (
+                Some(format!("the exchange {exchange:?} is missing, or the user may not publish to it")),
+                format!(
+                    "{}; then run: {retry} (with --remap if the configuration has changed)",
+                    route::exchange_step(exchange)
+                ),
+            )
         }
         ("channel_closed" | "connection_closed" | "unconfirmed" | "nacked", _) => {
             (None, format!("fix the cause at the broker (see postrider doctor); then run: {retry}"))

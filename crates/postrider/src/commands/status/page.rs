@@ -164,8 +164,7 @@ fn failing_lines(event: &Failing) -> Vec<(&'static str, String)> {
     let place = event.route().map(|(exchange, key)| format!(" ({})", route::describe(exchange, key)));
     let what =
         format!("an event{aggregate} is not delivered because {}{}", event.cause, place.unwrap_or_default());
-    let unbound = event.route().filter(|_| event.is_unrouted());
-    let cure = unbound.map(|(exchange, key)| ("cure", escape(&route::binding_step(exchange, key))));
+    let cure = route::cure(event).map(|cure| ("cure", escape(&cure)));
     [("failing", escape(&what))].into_iter().chain(cure).collect()
 }
 

@@ -53,6 +53,35 @@ async fn explain_a_missing_binding(source: Source) -> Result<()> {
 }
 
 #[tokio::test]
+async fn find_and_status_name_a_missing_exchange() -> Result<()> {
+    const CURE: &str = "declare the exchange \"absent\"";
+    let env = TestEnv::new("missing exchange").await?;
+    env.execute(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, exchange)
+           values ('invoice', '7', 'issued', '{}', 'absent')",
+    )
+    .await?;
+    for (attempts, state) in [("1000", "pending"), ("1", "quarantined")] {
+        let mut relay = env.program.clone().set("retry.attempts", attempts).run()?;
+        let watching = env.admin.clone().set("http.listen", relay.http_address().await?);
+        eventually("find to name the exchange", LIMIT, async || {
+            let (states, found) = find(&watching).await?;
+            let has_cure = found[0]["next_step"].as_str().is_some_and(|step| step.contains(CURE));
+            Ok((states == [state] && has_cure).then_some(()))
+        })
+        .await?;
+        let (status, _) = expect(&watching, "status", 0).await?;
+        ensure!(
+            state != "pending" || status.contains("exchange is missing") && status.contains(CURE),
+            "{status}"
+        );
+        relay.kill().await?;
+        env.wait_slot_free().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn find_and_status_explain_a_missing_binding_with_the_wal() -> Result<()> {
     explain_a_missing_binding(Source::Wal).await
 }
