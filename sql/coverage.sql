@@ -33,8 +33,11 @@
 --   relations   the observation
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
---   added       the tables that init has added and no relay has had in its configuration yet, each with a hash of its
---               mapping. The binary maintains this key, and the relay with the slot then reads those tables too.
+--   tables      the life cycle of each outbox table, by its configured name. The members of an entry are defined in
+--               crates/postgres/src/preflight/tables/life_cycle.rs. This file records when the relay stops reading a table
+--               and when it resumes, because that relay may belong to an earlier release.
+--   mapping     a hash of the settings with which the latest relay builds messages
+--   added       used only by release 0.6, in place of "tables"
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
 --   cause       "slot_replaced", "publication_changed", "table_replaced", "table_added", "partition_attached",
@@ -532,6 +535,89 @@ returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off a
     from compared where cause is not null
 $$;
 
+-- Returns the OID of the table with this schema-qualified name, or null. It needs no privilege on the schema.
+create or replace function postrider.find_table(name text) returns oid
+language sql stable set search_path = pg_catalog, pg_temp as $$
+    select c.oid from pg_class c
+    where c.relnamespace = (select oid from pg_namespace where nspname = (parse_ident($1))[1]::name)
+        and c.relname = (parse_ident($1))[2]::name and c.relkind in ('r', 'p')
+$$;
+
+-- Lists a table and its partitions, each partition with the transaction that attached it. It takes no table locks.
+create or replace function postrider.table_tree(root oid) returns table (relation oid, attached bigint)
+language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
+    with recursive tree (relation, attached) as (
+        select root, null::bigint
+        union all
+        select i.inhrelid, postrider.full_xid(i.xmin) from tree t join pg_inherits i on i.inhparent = t.relation
+        where (select relispartition from pg_class where oid = i.inhrelid))
+    select * from tree
+$$;
+
+-- Returns false if the table and its partitions show no trace of a row. The statistics still count rows that were deleted
+-- and vacuumed, and the size reveals those that the statistics do not count yet.
+create or replace function postrider.was_written(root oid) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp set lock_timeout = '2s' as $$
+begin
+    return exists (select from postrider.table_tree(root) t
+        where case when pg_stat_get_tuples_inserted(t.relation) > 0 then true else pg_relation_size(t.relation) > 0 end);
+exception when lock_not_available then
+    return true;
+end
+$$;
+
+-- Returns the gaps of a table that the relay has not read since the transaction "since". "entry" is its life cycle.
+-- A relation that has joined the table in the meantime may have brought older rows along.
+create or replace function postrider.unread_gaps(name text, entry jsonb, since bigint) returns jsonb
+language sql set search_path = pg_catalog, pg_temp set jit = off as $$
+    select coalesce(jsonb_agg(jsonb_build_object('relation', t.relation::bigint, 'table', name, 'cause', 'table_added',
+        'from', case when (postrider.table_history(t.relation)).created < since
+            and coalesce(t.attached >= since, t.relation <> (entry ->> 'root')::oid) then 0 else since end)), '[]')
+    from coalesce(postrider.find_table(name), (entry ->> 'root')::oid, 0::oid) root, postrider.table_tree(root) t
+    where (select case when entry @> '{"is_written": true}' then true else postrider.was_written(root) end)
+$$;
+
+-- Brings the entries of the tables that the relay does not read up to date. It remembers that a table has had rows,
+-- because a vacuum and a crash can remove every trace of them. "is_foreign" says that the entries are from another cluster.
+create or replace function postrider.review_unread_tables(entries jsonb, is_foreign boolean) returns jsonb
+language sql set search_path = pg_catalog, pg_temp set jit = off as $$
+    select entries || coalesce(jsonb_object_agg(e.key, case
+        when not e.value ?| '{unread_from, existing_from}' then e.value - 'proven_until'
+        when is_foreign then (e.value - 'existing_from' - 'proven_until')
+            || jsonb_build_object('root', root::bigint, 'unread_from', 0)
+        when e.value @> '{"is_written": true}' or e.value ->> 'state' = 'removed' then e.value
+        when not exists (select from pg_class where oid = root) then e.value - 'root' - 'unread_from' - 'existing_from'
+        when postrider.was_written(root) then e.value || '{"is_written": true}'
+        else e.value end), '{}')
+    from (select * from jsonb_each(entries) where is_foreign or value ?| '{unread_from, existing_from}' offset 0) e,
+        coalesce(postrider.find_table(e.key), case when not is_foreign then (e.value ->> 'root')::oid end) root
+$$;
+
+-- Records in "entries" that the relay no longer reads the tables that are in the observation "before" but not in "after".
+-- "is_foreign" says that "before" is from another cluster. The relay has read every event of the transactions below
+-- "checkpoint_xid". If a table's links are unchanged, it will also read those below "followed_xid".
+create or replace function postrider.mark_unread_tables(slot_name text, publication text, entries jsonb, before jsonb,
+    after jsonb, is_foreign boolean, checkpoint_xid bigint, followed_xid bigint)
+returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off as $$
+    with tables as materialized (
+        select value ->> 'table' as name, coalesce((select oid from pg_class where oid = key::oid and not is_foreign),
+            postrider.find_table(value ->> 'table')) as root
+        from jsonb_each(before) where value ->> 'root' = key and (is_foreign or not after ? key)
+            and value ->> 'table' not in (select a.value ->> 'table' from jsonb_each(after) a)),
+    departed as materialized (
+        select t.*, postrider.was_written(t.root) as is_written,
+            before @> postrider.observe_source(slot_name, publication, array[t.name], before) as is_intact
+        from tables t where not after ? t.root::text)
+    -- A table that was renamed has an entry under each name.
+    select entries || coalesce(jsonb_object_agg(n.name, (coalesce(entries -> n.name, '{"state": "removed"}') - 'proven_until')
+        || jsonb_build_object('root', d.root::bigint, 'is_written', d.is_written, 'unread_from', case
+            when is_foreign then 0
+            else greatest(checkpoint_xid, (entries -> n.name ->> 'proven_until')::bigint,
+                case when d.is_intact then followed_xid end) end)), '{}')
+    from departed d, lateral (
+        select d.name union select key from jsonb_object_keys(entries) key where postrider.find_table(key) = d.root) n
+$$;
+
 -- Returns the recorded gaps of a slot. A gap without "relation" concerns all tables. Replacing a slot only widens
 -- gap_from and gap_to, as in earlier versions, and that is read as such a gap.
 create or replace function postrider.recorded_gaps(slot_name text) returns jsonb
@@ -580,7 +666,10 @@ $$;
 --   recorded   whether there was a record to compare with, or is one now
 --   changed    whether a check in another mode would store anything
 --   gaps       the stored gaps and the new ones, each with the relation's current "name"
---   former, added  as in the record
+--   growing_gaps  the gaps of tables that init has added but neither the relay nor the list has. They have no end, and are
+--              stored when the table is read again or removed.
+--   tables     the life cycles, without those of listed tables that the relay reads as usual
+--   former, mapping, added  as in the record
 --   relations  {oid, root, table, name, problem} for each observed relation; root is true for an outbox table
 --   children   the names of inheritance children that are not outbox tables
 --   other_exclusions  if the publication's EXCEPT list has an outbox table, the names of the other tables in that list
@@ -594,7 +683,11 @@ declare
     recorded jsonb;
     observed jsonb;
     updated jsonb;
-    has_general_gap boolean;
+    entries jsonb;
+    is_foreign boolean;
+    resumed jsonb;
+    resumed_gaps jsonb;
+    growing_gaps jsonb;
     unlisted text[];
     still_captured jsonb := '{}';
     former jsonb := '[]';
@@ -604,6 +697,7 @@ declare
     home jsonb := to_jsonb('postrider.relay'::regclass::oid);
     restored boolean := false;
     wal_end pg_lsn := '0/0';
+    followed_xid bigint;
 begin
     select coalesce(publication_name, (select pubname::text from pg_publication where oid = publication_oid::oid), publication)
             as publication,
@@ -626,16 +720,29 @@ begin
     end if;
     tables := coalesce(tables, array(select distinct value ->> 'table' from jsonb_each(recorded)));
     observed := postrider.observe_source(slot_name, relay.publication, tables, recorded);
-    -- A recovery copies only the listed tables. One that is read without being listed must get a gap of its own.
-    has_general_gap := gaps @? '$[*] ? (!exists(@.relation))';
-    if relay.source = 'polling' and not has_general_gap then
-        unlisted := array(select distinct value ->> 'table' from jsonb_each(recorded)
-            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root'));
+    is_foreign := recorded is null;
+    entries := postrider.review_unread_tables(coalesce(relay.coverage -> 'tables', '{}'), is_foreign);
+    -- The listed tables that the relay has not been reading. Their gaps begin where it stopped, and not at their first rows.
+    select coalesce(jsonb_object_agg(e.key, root::bigint), '{}'),
+        jsonb_path_query_array(coalesce(jsonb_agg(postrider.unread_gaps(observed -> root::text ->> 'table', e.value,
+            least((e.value ->> 'unread_from')::bigint, (e.value ->> 'existing_from')::bigint))), '[]'), 'strict $[*][*]')
+    into resumed, resumed_gaps
+    from (select * from jsonb_each(entries) where value ?| '{unread_from, existing_from}' offset 0) e,
+        coalesce(postrider.find_table(e.key), (e.value ->> 'root')::oid) root
+    where observed ? root::text;
+    -- The relay that has the slot would continue to pass over their rows.
+    if mode = 'record' and resumed <> '{}' and relay.source = 'wal'
+            and exists (select from pg_replication_slots s where s.slot_name = check_coverage.slot_name and s.active) then
+        mode := 'read';
+    end if;
+    if relay.source = 'polling' then
+        unlisted := array(select distinct value ->> 'table' from jsonb_each(relay.coverage -> 'relations')
+            where value ->> 'table' <> all (tables) and (restored or not observed ? (value ->> 'root')));
     end if;
     if unlisted <> '{}' then
         with compared as materialized (
             select key, value, observed ? key or value ? 'problem' or case when value is distinct from recorded -> key
-                then postrider.gap_cause(key::oid, value, recorded) end is not null as is_unproven
+                and not restored then postrider.gap_cause(key::oid, value, recorded) end is not null as is_unproven
             from jsonb_each(postrider.observe_source(slot_name, null, unlisted, recorded)))
         select coalesce(jsonb_object_agg(key, value), '{}') into still_captured from compared
         where value -> 'root' not in (select value -> 'root' from compared where is_unproven);
@@ -645,14 +752,18 @@ begin
         -- The checkpoint only advances after a successful check, so coverage is proven up to it.
         with compared as materialized (
             select key, value, postrider.gap_cause(key::oid, value, coalesce(recorded, observed)) as cause
-            from jsonb_each(observed) where value is distinct from recorded -> key or value ? 'problem')
+            from jsonb_each(observed) where (value is distinct from recorded -> key or value ? 'problem')
+                and value ->> 'root' not in (select r.value from jsonb_each_text(resumed) r))
         select coalesce(jsonb_agg(jsonb_build_object('relation', key::bigint, 'table', value -> 'table', 'cause', cause,
             'from', case when recorded ? key then relay.checkpoint else 0 end)), '[]')
         into new_gaps from compared where cause is not null;
+        new_gaps := new_gaps || resumed_gaps;
         if mode <> 'stream' then
             select coalesce(jsonb_object_agg(key, value), '{}') || observed into updated from jsonb_each(recorded)
-            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root') and not (has_general_gap
-                and (relay.source = 'polling' or relay.coverage -> 'added' ? (value ->> 'table')) is true);
+            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
+            if restored then
+                updated := still_captured || updated;
+            end if;
         end if;
         -- The relay with the lease finds a renamed table through its recorded name, so only that relay may change the name.
         if mode = 'record' and relay.source = 'polling' then
@@ -663,7 +774,13 @@ begin
         end if;
         -- The slot may still hold events of a table or partition that has left the outbox.
         if relay.source = 'wal' then
+            -- In this order, every transaction below the ID has ended before the position.
+            followed_xid := pg_snapshot_xmin(pg_current_snapshot())::text::bigint;
             wal_end := pg_current_wal_insert_lsn();
+        end if;
+        if mode <> 'read' then
+            entries := postrider.mark_unread_tables(slot_name, relay.publication, entries, relay.coverage -> 'relations',
+                updated, is_foreign, relay.checkpoint, followed_xid);
         end if;
         select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'table', value -> 'table',
             'until', wal_end, 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
@@ -688,10 +805,18 @@ begin
             jsonb_array_elements(departed || case when g ? 'at' then '[]' else former end) f
         where not g ? 'relation' and g -> 'from' <= f -> 'xid' and exists (select from pg_class where oid = (f ->> 'oid')::oid);
     end if;
-    if mode <> 'read' and (updated is distinct from recorded or gaps @? '$[*] ? (!exists(@.at))') then
+    if mode <> 'read' then
+        select entries || coalesce(jsonb_object_agg(key, (entries -> key) - '{root, unread_from, existing_from, is_written}'::text[]), '{}')
+        into entries from jsonb_object_keys(resumed) key;
+    end if;
+    if mode <> 'read' and (updated is distinct from recorded or gaps @? '$[*] ? (!exists(@.at))'
+            or entries <> coalesce(relay.coverage -> 'tables', '{}')) then
+        -- A relation that leaves for the second time is followed up to the later position.
         select coalesce(jsonb_agg(f), '[]') || departed into former from jsonb_array_elements(former) f
-        where (f ->> 'xid')::bigint >= relay.checkpoint or relay.source = 'wal' and not exists (select from pg_replication_slots s
-            where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn);
+        where not departed @> jsonb_build_array(jsonb_build_object('oid', f -> 'oid'))
+            and ((f ->> 'xid')::bigint >= relay.checkpoint or relay.source = 'wal' and not exists (
+                select from pg_replication_slots s
+                where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn));
         -- This assigns the transaction ID that ends the new gaps, so it must come after the observation.
         update postrider.relay r set coverage = r.coverage
         where r.slot = slot_name and r.coverage is not distinct from relay.coverage;
@@ -706,22 +831,44 @@ begin
         perform postrider.store_gaps(slot_name, gaps || new_gaps);
         update postrider.relay
         set coverage = coalesce(coverage, '{}')
-            || jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former)
+            || jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former,
+                'tables', entries)
         where slot = slot_name;
         gaps := postrider.recorded_gaps(slot_name);
     else
         gaps := gaps || new_gaps;
     end if;
+    -- A recovery copies the listed tables, and those that a gap names. A gap of all tables must therefore name the others.
+    select gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table')), '[]')
+    into gaps from jsonb_array_elements(gaps) g, jsonb_each(updated) e
+    where not g ? 'relation' and not observed ? e.key and exists (select from pg_class where oid = e.key::oid);
+    select coalesce(jsonb_agg(g), '[]') into growing_gaps
+    from (select * from jsonb_each(entries)
+            where value ? 'unread_from' and value ->> 'state' <> 'removed' and not resumed ? key offset 0) e,
+        jsonb_array_elements(postrider.unread_gaps(e.key, e.value, (e.value ->> 'unread_from')::bigint)) g;
+    -- Earlier releases know only "gaps". They would send a growing gap's rows with any recovery, and never start one by
+    -- themselves while it is open. They therefore see it only while the slot is being read and there is nothing to recover.
+    if gaps = '[]' and growing_gaps <> '[]'
+            and exists (select from pg_replication_slots s where s.slot_name = check_coverage.slot_name and s.active) then
+        select jsonb_agg(g || '{"is_growing": true}') into gaps from jsonb_array_elements(growing_gaps) g;
+    end if;
     return jsonb_build_object(
         'source', relay.source,
         'recorded', recorded is not null or mode <> 'read',
         'changed', mode = 'read'
-            and (still_captured || observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'),
+            and (still_captured || observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'
+                or entries <> coalesce(relay.coverage -> 'tables', '{}')),
         'former', former,
+        'tables', (select coalesce(jsonb_object_agg(key, value), '{}') from jsonb_each(entries)
+            where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (tables)),
+        'mapping', relay.coverage -> 'mapping',
         'added', coalesce(relay.coverage -> 'added', '{}'),
         'gaps', (select coalesce(jsonb_agg(g || jsonb_build_object('name',
                 (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid))), '[]')
             from jsonb_array_elements(gaps) g),
+        'growing_gaps', (select coalesce(jsonb_agg(g || jsonb_build_object('name',
+                (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid))), '[]')
+            from jsonb_array_elements(growing_gaps) g),
         'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
                 'table', value -> 'table', 'name', key::oid::regclass::text, 'problem', value -> 'problem')), '[]')
             from jsonb_each(observed)),
@@ -831,6 +978,7 @@ begin
             into tables from pg_publication_tables where pubname = relay.publication;
         end if;
         coverage := postrider.check_coverage(relay.slot, tables);
+        coverage := coverage || jsonb_build_object('gaps', (coverage -> 'gaps') || (coverage -> 'growing_gaps'));
         return query
             select relay.slot, t.oid, least(relay.below, min(g."from")),
                 case when count(g."from") > 0 then 'gap' else relay.held end
@@ -848,7 +996,9 @@ grant execute on function postrider.full_xid, postrider.observe_coverage, postri
     postrider.was_empty_as_owner, postrider.gap_cause, postrider.recorded_gaps, postrider.store_gaps,
     postrider.observe_source, postrider.departed_gaps, postrider.check_coverage, postrider.delivered_below,
     postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,
-    postrider.position_origin, postrider.stored_position, postrider.store_position to public;
+    postrider.position_origin, postrider.stored_position, postrider.store_position, postrider.find_table,
+    postrider.table_tree, postrider.was_written, postrider.unread_gaps, postrider.review_unread_tables,
+    postrider.mark_unread_tables to public;
 
 -- The statements end here.
     execute list_own_objects into own_after;

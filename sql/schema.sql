@@ -846,7 +846,7 @@ end
 $$;
 
 -- The version of the objects in all files except those of the inbox. Raise it in each release that changes them.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 10 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 11 $$;
 
 -- The statements end here.
     execute list_own_objects into own_after;

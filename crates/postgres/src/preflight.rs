@@ -1,6 +1,5 @@
 //! Checks that the server, publication and slot are safe to stream from, at startup and while the relay runs.
 
-pub mod added_tables;
 pub(crate) mod checks;
 pub(crate) mod cloud;
 pub(crate) mod compat;
@@ -15,6 +14,7 @@ pub(crate) mod run;
 pub(crate) mod schema_level;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
+pub mod tables;
 mod unread_slots;
 pub(crate) mod untrusted_code;
 

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use postrider_postgres::Inspection;
+use postrider_postgres::internal::preflight::tables;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
@@ -97,6 +98,8 @@ pub(crate) struct SlotFigures {
     pub(crate) safe_bytes: Option<i64>,
     /// The number of open gaps.
     pub(crate) gaps: u64,
+    /// The tables that `init` has added and that the relay does not read.
+    pub(crate) unread_tables: Vec<String>,
     /// `reserved`, `extended`, `unreserved` or `lost`.
     pub(crate) wal_status: Option<String>,
 }
@@ -155,6 +158,7 @@ impl SlotFigures {
             restart_lsn: slot.and_then(|slot| slot.restart_lsn),
             safe_bytes: slot.and_then(|slot| slot.safe_wal_size),
             gaps: inspection.gaps().len() as u64,
+            unread_tables: tables::neglected(inspection),
             wal_status: slot.and_then(|slot| slot.wal_status.clone()),
         }
     }

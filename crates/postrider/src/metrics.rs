@@ -25,7 +25,7 @@ use list::{
     OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
     READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES,
     SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS, SPILL_LIMIT_BYTES, SPILLED_BYTES,
-    SPILLED_EVENTS, UNREPORTED_EVENTS, UNROUTED,
+    SPILLED_EVENTS, TABLE_UNREAD, UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -75,6 +75,8 @@ pub(crate) struct Metrics {
     canary_waiting_since: Mutex<Option<Instant>>,
     /// Histogram samples recorded since the last upkeep.
     buffered_samples: AtomicUsize,
+    /// The tables whose series of `postrider_table_unread` is 1.
+    unread_tables: Mutex<Vec<String>>,
 }
 
 /// The exporter buffers histogram samples until its upkeep runs. This bounds that buffer if nobody scrapes.
@@ -99,6 +101,7 @@ impl Metrics {
             canary_seconds: histogram(CANARY_SECONDS.name),
             canary_waiting_since: Mutex::new(None),
             buffered_samples: AtomicUsize::new(0),
+            unread_tables: Mutex::default(),
             recorder,
             handle,
         };
@@ -220,10 +223,21 @@ impl Metrics {
         if let Some(slot) = &health.slot {
             self.set_gauge(&GAPS, &[], float(slot.gaps));
         }
+        self.update_unread_tables(health.slot.as_ref().map_or(&[], |slot| &slot.unread_tables));
         self.update_wal(health.wal(source));
         let pending = source.pending().unwrap_or_default();
         self.set_gauge(&PENDING_EVENTS, &[], float(pending.events));
         self.set_gauge(&OLDEST_PENDING_SECONDS, &[], pending.oldest().as_secs_f64());
+    }
+
+    /// A series cannot be deleted, so that of a table which is read again becomes 0.
+    fn update_unread_tables(&self, unread: &[String]) {
+        let mut reported = self.unread_tables.lock();
+        for table in reported.iter().chain(unread) {
+            let (labels, value) = ([("table", table.clone())], f64::from(unread.contains(table)));
+            with_local_recorder(&self.recorder, || metrics::gauge!(TABLE_UNREAD.name, &labels).set(value));
+        }
+        unread.clone_into(&mut reported);
     }
 
     /// Without a slot, as after a switch to polling, the gauges have values that raise no alert.
@@ -268,6 +282,7 @@ impl Metrics {
         for op in Ignored::WORDS {
             self.counter(&IGNORED, &[("op", op)]).absolute(0);
         }
+        self.set_gauge(&TABLE_UNREAD, &[], 0.0);
         for (side, reason) in outage_labels() {
             self.counter(&SESSIONS, &[("side", side.as_str()), ("reason", reason)]).absolute(0);
         }

@@ -214,6 +214,14 @@ impl Mapping {
         }
     }
 
+    /// See [`crate::Relay::follow_routes`].
+    pub(crate) fn follow_routes(&mut self, routes: &[TableRoute]) {
+        self.destination.set_table_routes(&self.settings, routes);
+        for route in &mut self.extra_routes {
+            route.mapping.follow_routes(routes);
+        }
+    }
+
     fn keep_traceparents(&mut self) {
         self.keeps_traceparents = !self.properties.own_headers;
         for route in &mut self.extra_routes {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::ack::{AckReporter, CheckId, CheckOutcome};
 use crate::context::{BufferUsage, Context, Now, Options, Replays, Settings, StuckEvents};
-use crate::mapping::Mapper;
+use crate::mapping::{Mapper, TableRoute};
 use crate::outbox::FollowedTable;
 use crate::publish::{Broker, PublishResult, Scheduler};
 use crate::quarantine::Quarantine;
@@ -104,6 +104,13 @@ impl Relay {
     /// before [`on_session_start`](Self::on_session_start). The list stays in effect until it is replaced.
     pub fn follow_tables(&mut self, tables: Vec<FollowedTable>) {
         self.mapper.follow_tables(tables);
+    }
+
+    /// Sets the routes of followed tables that the settings do not list. If such a route uses a column that the settings do
+    /// not declare, the table's events are quarantined. The list stays in effect until it is replaced.
+    #[doc(hidden)]
+    pub fn follow_routes(&mut self, routes: &[TableRoute]) {
+        self.mapper.mapping.follow_routes(routes);
     }
 
     /// Turns [`Output::Outcomes`] on or off.

@@ -410,6 +410,14 @@ impl Inspection {
 
     /// The open gaps of the slot.
     pub fn gaps(&self) -> Vec<Gap> {
+        let growing =
+            self.coverage.iter().flat_map(|coverage| coverage.life_cycles.growing_gaps.iter().cloned());
+        self.recoverable_gaps().into_iter().chain(growing).collect()
+    }
+
+    /// The same, without the gaps of tables that the relay still passes over.
+    #[doc(hidden)]
+    pub fn recoverable_gaps(&self) -> Vec<Gap> {
         if let Some(coverage) = &self.coverage {
             return coverage.gaps.clone();
         }
@@ -434,9 +442,9 @@ impl Inspection {
         format!("the {} {}", self.source().kind().reader_name(), target.slot())
     }
 
-    /// Fails if there is a gap. A gap does not prevent the relay from running.
+    /// Fails if there is a gap that can be recovered. A gap does not prevent the relay from running.
     pub fn check_no_gap(&self, target: &RelayTarget) -> Result<(), FatalProblem> {
-        let causes: BTreeSet<String> = self.gaps().iter().map(Gap::to_string).collect();
+        let causes: BTreeSet<String> = self.recoverable_gaps().iter().map(Gap::to_string).collect();
         if causes.is_empty() {
             return Ok(());
         }

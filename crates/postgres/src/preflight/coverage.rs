@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 
 use postrider_relay::{FollowedTable, Lsn, RelationName};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use tokio_postgres::types::Type;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -21,6 +21,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::source_kind::Source;
+use crate::preflight::tables::life_cycle::Entry;
 use crate::sql::position::lsn_or_zero;
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::{RelayTarget, TableName};
@@ -33,12 +34,12 @@ pub struct Coverage {
     /// Whether the record is out of date.
     pub(crate) changed: bool,
     /// The recorded gaps, and those that this comparison found.
+    #[serde(deserialize_with = "without_growing_gaps")]
     pub(crate) gaps: Vec<Gap>,
     relations: Vec<Relation>,
     former: Vec<FormerTable>,
-    /// See [`super::added_tables`]. Each table has a hash of its mapping.
-    #[serde(default)]
-    pub(crate) added: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub(crate) life_cycles: Box<LifeCycles>,
     /// Inheritance children of outbox tables that are not outbox tables themselves.
     children: Vec<String>,
     /// If the publication's EXCEPT list has an outbox table, the other tables in that list.
@@ -48,6 +49,31 @@ pub struct Coverage {
     /// Filled in by `preflight::inspect` if the source is polling.
     #[serde(skip)]
     pub(crate) poller: Option<Box<PollerFacts>>,
+}
+
+/// See [`super::tables`]. This is empty on the schema of an earlier release.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct LifeCycles {
+    /// The entries, without those of the target's tables that the relay reads as usual.
+    pub(crate) tables: BTreeMap<String, Entry>,
+    /// The hash of the latest relay's settings.
+    pub(crate) mapping: Option<String>,
+    /// The gaps of added tables that neither the relay nor the target has. They cannot be recovered yet.
+    pub(crate) growing_gaps: Vec<Gap>,
+}
+
+/// Leaves out the copies of the growing gaps, which are meant for earlier releases.
+fn without_growing_gaps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Gap>, D::Error> {
+    #[derive(Deserialize)]
+    struct Reported {
+        #[serde(flatten)]
+        gap: Gap,
+        #[serde(default)]
+        is_growing: bool,
+    }
+    let gaps = Vec::<Reported>::deserialize(deserializer)?;
+    Ok(gaps.into_iter().filter(|reported| !reported.is_growing).map(|reported| reported.gap).collect())
 }
 
 /// An outbox table or one of its partitions.
@@ -75,7 +101,7 @@ enum Problem {
 }
 
 /// A table that was an outbox up to a WAL position.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 struct FormerTable {
     oid: u32,
     table: String,
@@ -106,9 +132,14 @@ impl Coverage {
         followed.collect()
     }
 
-    /// Whether the configured names refer to the same tables in both results.
-    pub(crate) fn has_same_tables(&self, other: &Coverage) -> bool {
-        self.roots().map(|root| (root.oid, &root.table)).eq(other.roots().map(|root| (root.oid, &root.table)))
+    /// Whether the configured names refer to the same tables in the `later` result, and no other table has stopped being read.
+    /// That happens if another process has recorded a table just as the session began.
+    pub(crate) fn has_same_tables(&self, later: &Coverage) -> bool {
+        let is_unread = |former: &&FormerTable| {
+            later.life_cycles.tables.values().any(|entry| entry.root == Some(former.oid))
+        };
+        self.roots().map(|root| (root.oid, &root.table)).eq(later.roots().map(|root| (root.oid, &root.table)))
+            && later.former.iter().filter(is_unread).all(|former| self.former.contains(former))
     }
 
     /// The current name of a configured table that has been renamed or moved to another schema.
@@ -294,7 +325,9 @@ pub(crate) async fn cached_coverage(
     }
     let Some(json) = coverage_json(admin, target, Mode::Read).await? else { return Ok(None) };
     let coverage = parse(&json)?;
-    if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() {
+    // The version does not show the first row of a table that is not read.
+    let reads_all = !coverage.life_cycles.tables.values().any(Entry::is_neglected);
+    if !coverage.changed && coverage.gaps.is_empty() && coverage.children.is_empty() && reads_all {
         *cache() = key.map(|key| (key, json));
     }
     Ok(Some(coverage))

@@ -121,7 +121,10 @@ pub async fn dismiss_gaps(
     if inspection.has_coverage {
         inspection.coverage = preflight::coverage(admin, target, Mode::Record).await?;
     }
-    let gaps: Vec<Gap> = inspection.gaps().into_iter().filter(dismiss).collect();
+    // The gap of a table is not stored while the running relay passes over its rows.
+    let is_stored = |gap: &Gap| gap.to.is_some();
+    let gaps: Vec<Gap> =
+        inspection.recoverable_gaps().into_iter().filter(is_stored).filter(dismiss).collect();
     if gaps.is_empty() {
         return Ok(gaps);
     }

@@ -56,7 +56,7 @@ pub async fn switch_to_polling(
     let inspection =
         &install_schema(admin, Component::Polling(target), target, init_command(None), on_progress).await?;
     inspection.check_backfill_done(target)?;
-    check_all_tables_are_configured(admin, target).await?;
+    check_all_tables_are_configured(admin, target, inspection).await?;
     check_no_generated_column(admin, target, inspection).await?;
     // The slot may have been replaced since the caller looked.
     let missed = &if is_slot_lost && inspection.check_slot(target).is_err() {
@@ -114,7 +114,7 @@ pub async fn switch_to_wal(
     preflight::require_source(admin, target.slot(), Source::Polling).await?;
     let inspection = install_schema(admin, Component::Polling(target), target, INIT_WAL, &mut |_| {}).await?;
     inspection.check_wal_level()?;
-    check_all_tables_are_configured(admin, target).await?;
+    check_all_tables_are_configured(admin, target, &inspection).await?;
     check_running_relay_can_stream(admin, target, &inspection).await?;
     inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
 
@@ -286,8 +286,14 @@ async fn drop_unused_slot(admin: &Admin, target: &RelayTarget) -> Result<(), Err
     }
 }
 
-/// Fails if the relay reads a table that `target` omits, because the new source would not include it.
-async fn check_all_tables_are_configured(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+/// Fails if the relay reads a table that `target` omits, because the new source would not include it. The new record would
+/// not have a table's growing gap either.
+async fn check_all_tables_are_configured(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    preflight::tables::check_all_are_read(inspection, target)?;
     let statement = include_str!("switch/unlisted_tables.sql");
     let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
     let parameters: [Parameter<'_>; 2] = [(&target.slot(), Type::TEXT), (&tables, Type::TEXT_ARRAY)];

@@ -477,6 +477,23 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
       - {alertname: PostriderGap, eval_time: 15m, exp_alerts: []}
 
+  - name: a rollback leaves a table unread until it is deployed again
+    interval: 1m
+    input_series:
+      - {series: 'postrider_table_unread{slot="s"}', values: "0x20"}
+      - {series: 'postrider_table_unread{slot="s", table="acme.outbox"}', values: "1x10 0x10"}
+    alert_rule_test:
+      - {alertname: PostriderTableNotRead, eval_time: 4m, exp_alerts: []}
+      - alertname: PostriderTableNotRead
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s, table: acme.outbox}
+            exp_annotations:
+              summary: "Slot s does not read acme.outbox"
+              description: "The table's events are not sent. Deploy a relay that lists it, or run postrider init without it to complete its removal."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridertablenotread
+      - {alertname: PostriderTableNotRead, eval_time: 15m, exp_alerts: []}
+
   - name: a healthy deployment hides no other with the same job and slot name
     interval: 1m
     input_series:

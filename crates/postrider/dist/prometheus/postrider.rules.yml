@@ -246,6 +246,20 @@ groups:
           description: "Some events may not have been sent. Run postrider recover before their rows are deleted."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridergap
 
+      - alert: PostriderTableNotRead
+        expr: |
+          max by (cluster, namespace, job, database, slot, table) (
+            (postrider_table_unread > 0)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} does not read {{ $labels.table }}"
+          description: "The table's events are not sent. Deploy a relay that lists it, or run postrider init without it to complete its removal."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridertablenotread
+
       - alert: PostriderQuarantineGrows
         expr: |
           sum by (cluster, namespace, job, database, slot, reason) (

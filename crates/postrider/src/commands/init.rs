@@ -6,10 +6,11 @@ mod summary;
 use std::process::ExitCode;
 
 use anyhow::bail;
-use postrider_postgres::internal::preflight::{Intent, added_tables};
+use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, preflight, setup, source};
-use postrider_postgres::{Admin, Backfill, BackfillProgress, Gap, GapCause, Planned, RelayTarget, Source};
+use postrider_postgres::{Admin, Backfill, BackfillProgress, Planned, RelayTarget, Source};
 
+use self::handover::{Handover, is_gap_of_added_table};
 use self::summary::{Summary, print_main_objects, table_list};
 use super::backfill;
 use crate::cli::{self, Init};
@@ -75,8 +76,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if publishes && source == Source::Polling && recorded == Source::Wal {
         notice("inserts into the outbox wait while its existing rows are copied");
     }
-    // The steps below say which privilege is missing.
-    let added = added_tables::unread(&admin, &target).await.unwrap_or_default();
+    let handover = Box::pin(Handover::prepare(config, &admin, &target)).await;
     let mut summary = Summary::new(init.verbose);
     let on_progress = &mut |progress| summary.add(progress);
     match source {
@@ -105,8 +105,8 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         print(&format!("outbox: {}\n", table_list(target.tables())))?;
     }
     warn_about_privileges(&admin).await?;
-    let is_read = Box::pin(handover::add_tables(config, &admin, &target, source, &added)).await?;
-    Box::pin(handle_existing_rows(config, init, &admin, target, is_read)).await
+    Box::pin(handover.record(&admin, &target)).await?;
+    Box::pin(handle_existing_rows(config, init, &admin, target, &handover)).await
 }
 
 async fn init_inbox(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
@@ -204,34 +204,19 @@ async fn switch(
     print(if source == Source::Wal { "source: switched to wal\n" } else { "source: switched to polling\n" })
 }
 
-/// Applies `--existing` once all objects exist, and prints the next command. `is_read` is false if the running relay passes
-/// over an added table.
+/// Applies `--existing` once all objects exist, and prints the next command.
 async fn handle_existing_rows(
     config: &Config,
     init: &Init,
     admin: &Admin,
     target: RelayTarget,
-    is_read: bool,
+    handover: &Handover,
 ) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, &target).await?;
-    let is_added_table = |gap: &Gap| gap.cause == GapCause::TableAdded;
-    let has_added_rows = inspection.gaps().iter().any(is_added_table);
+    let has_added_rows = inspection.gaps().iter().any(|gap| is_gap_of_added_table(gap, &target));
     if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
-        let skips = has_added_rows && init.existing == Some(cli::Existing::Skip);
-        if skips && !is_read {
-            // The next relay would open the gap again.
-            notice(
-                "the existing rows of the added tables were not skipped; repeat this command after the handover",
-            );
-        } else if skips {
-            for gap in setup::dismiss_gaps(admin, &target, is_added_table).await? {
-                Skipped::Gap(&gap).record(admin, target.slot()).await?;
-                print(&format!("skipped: {gap}\n"))?;
-            }
-        } else if let Err(gap) = inspection.check_no_gap(&target) {
-            notice(&format!("{}: {}", gap.what, gap.why));
-        }
+        Box::pin(handover.report_gaps(admin, &target, init.existing == Some(cli::Existing::Skip))).await?;
     } else if has_added_rows && inspection.check_backfill_done(&target).is_ok() {
         let driver = driver(config, init, Policy::Recover);
         let (step, seen) = driver.preview(admin, &target).await?;

@@ -5,7 +5,7 @@
 
 use std::process::ExitCode;
 
-use postrider_postgres::internal::preflight::Intent;
+use postrider_postgres::internal::preflight::{self, Intent, tables};
 use postrider_postgres::internal::{Skipped, setup, source};
 use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
@@ -52,6 +52,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         (step, seen) = driver.preview(&admin, &target).await?;
     }
     if step == Step::Done {
+        tables::check_all_are_read(&seen.inspection, &target).map_err(Error::from)?;
         let healthy =
             format!("{} is healthy: there is nothing to recover\n", seen.inspection.source_name(&target));
         print(if interrupted { "next: postrider run\n" } else { &healthy })?;
@@ -119,6 +120,7 @@ async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow
         Skipped::Gap(&gap).record(admin, target.slot()).await?;
         report::add("dismissed", gap);
     }
+    tables::check_all_are_read(&preflight::inspect(admin, target).await?, target).map_err(Error::from)?;
     print("the gap is dismissed\n")?;
     Ok(ExitCode::SUCCESS)
 }

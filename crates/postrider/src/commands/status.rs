@@ -43,6 +43,8 @@ struct Report {
     gap_summary: Option<Problem>,
     /// Warnings about the slots of other relays that nobody reads.
     unread_slots: Vec<Problem>,
+    /// Warnings about added tables that the running relay does not read, or reads with other settings.
+    table_warnings: Vec<Problem>,
     #[serde(skip)]
     is_before_init: bool,
     /// Counts of the undelivered events in quarantine, or null if they cannot be read.
@@ -147,6 +149,10 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
     let unread_slots = preflight::unread_slots(admin, target.slot()).await.unwrap_or_default();
     Ok(Report {
         unread_slots: unread_slots.into_iter().map(Problem::from).collect(),
+        table_warnings: preflight::tables::warnings(&inspection, target)
+            .into_iter()
+            .map(Problem::from)
+            .collect(),
         is_before_init: inspection.is_before_init(),
         slot: slot_status(target.slot(), &inspection),
         source: Some(inspection.source().kind()),

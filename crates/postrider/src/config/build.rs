@@ -3,6 +3,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use postrider_postgres::internal::preflight::tables::{Listed, Route};
 use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
 use postrider_relay as relay;
@@ -159,13 +160,24 @@ pub(crate) fn mapping(config: &Config) -> relay::MappingSettings {
     }
 }
 
-/// A value that is equal for two processes only if they build the same messages from the rows of any table. It may differ
-/// between versions.
-pub(crate) fn mapping_hash(config: &Config) -> String {
+/// Returns what the database records about the configured tables.
+pub(crate) fn listed_tables(config: &Config) -> Listed {
+    let route_of = |table: &TableName| {
+        let text = |template: &Option<relay::Template>| template.as_ref().map(ToString::to_string);
+        let own = config.rabbitmq.routes.iter().find(|route| route.table == *table);
+        own.map(|route| Route { exchange: text(&route.exchange), routing_key: text(&route.routing_key) })
+    };
+    let tables = config.outbox.table.iter().map(|table| (table.clone(), route_of(table).unwrap_or_default()));
+    Listed::new(tables, mapping_hash(config))
+}
+
+/// A value that is equal for two processes only if they build the same messages from the rows of a table, given the same
+/// route for that table. It may differ between versions.
+fn mapping_hash(config: &Config) -> String {
     let mut settings = mapping(config);
-    settings.tables.clear();
+    (settings.tables, settings.routes) = Default::default();
     for route in &mut settings.further {
-        route.mapping.tables.clear();
+        (route.mapping.tables, route.mapping.routes) = Default::default();
     }
     let mut hasher = DefaultHasher::new();
     format!("{settings:?}").hash(&mut hasher);

@@ -42,6 +42,7 @@ pub(crate) fn slot() -> SlotFigures {
         restart_lsn: Some(Lsn(6_000_000)),
         safe_bytes: None,
         gaps: 0,
+        unread_tables: Vec::new(),
         wal_status: Some("reserved".to_owned()),
     }
 }

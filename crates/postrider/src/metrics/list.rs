@@ -117,6 +117,11 @@ declare_metrics! {
     );
     GAPS =
         gauge("postrider_gaps", &[], "Open gaps, in which events may not have been delivered.");
+    TABLE_UNREAD = gauge(
+        "postrider_table_unread",
+        &["table"],
+        "1 for each table that init has added and that the relay does not read.",
+    );
     QUARANTINE_EVENTS =
         gauge("postrider_quarantine_events", &[], "Events that are quarantined or retrying.");
     SPILLED_EVENTS = gauge(

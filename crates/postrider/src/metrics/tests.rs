@@ -70,6 +70,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
         restart_lsn: Some(Lsn(600)),
         safe_bytes: Some(-1),
         gaps: 0,
+        unread_tables: Vec::new(),
         wal_status: Some("unreserved".to_owned()),
     };
     metrics.delivered(&Delivered {
@@ -121,6 +122,16 @@ fn metrics_reflect_the_relay_and_the_slot() {
         ("postrider_delivery_seconds_bucket{slot=\"s\",le=\"+Inf\"}", "2"),
     ] {
         assert_eq!(samples.get(series), Some(&value), "{series}: {first}");
+    }
+}
+
+#[test]
+fn the_series_of_a_table_returns_to_zero_when_it_is_read_again() {
+    let metrics = Metrics::new("s");
+    for (unread_tables, expected) in [(vec!["a.b".to_owned()], "1"), (Vec::new(), "0")] {
+        let health = Health { slot: Some(SlotFigures { unread_tables, ..sample::slot() }), ..starting() };
+        let page = metrics.render(&health, Source::Wal);
+        assert_eq!(samples(&page)["postrider_table_unread{slot=\"s\",table=\"a.b\"}"], expected);
     }
 }
 

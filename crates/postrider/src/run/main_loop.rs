@@ -221,6 +221,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.quarantine.on_session_start(&session);
                 self.maintenance.on_session_start(session.server);
                 self.relay.follow_tables(session.tables);
+                self.relay.follow_routes(&session.routes);
                 (self.id_scope, self.timeline) = (session.id_scope, None);
                 self.source_identity = session.source_identity;
                 self.relay.on_session_start(self.now());

@@ -12,10 +12,11 @@ pub(crate) mod replication;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::doctor;
+use postrider_postgres::internal::preflight::tables;
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
-use postrider_relay::{CheckId, CheckOutcome, FollowedTable, Frame, Lsn, Watermark};
+use postrider_relay::{CheckId, CheckOutcome, FollowedTable, Frame, Lsn, TableRoute, Watermark};
 use tracing::warn;
 
 use crate::health::NotReady;
@@ -113,6 +114,8 @@ pub(crate) struct Session {
     pub(crate) source_identity: String,
     /// The outbox tables by OID, so that their rows are recognized under any name.
     pub(crate) tables: Vec<FollowedTable>,
+    /// The recorded routes of the tables that the configuration does not list.
+    pub(crate) routes: Vec<TableRoute>,
 }
 
 /// What makes the generated message id of a row without an id unique, besides its position.
@@ -157,6 +160,12 @@ async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Insp
         warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
     }
     Ok(())
+}
+
+/// The problems of the source and its tables that do not stop the relay.
+fn warnings(inspection: &Inspection, target: &RelayTarget) -> Vec<String> {
+    let of_tables = tables::warnings(inspection, target).into_iter().map(|problem| problem.to_string());
+    inspection.coverage_warnings(target).into_iter().chain(of_tables).collect()
 }
 
 /// Logs each warning once, when it appears.

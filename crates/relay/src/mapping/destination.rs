@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use super::template::Template;
-use crate::message::{MappingError, short_string};
-use crate::outbox::RelationName;
+use crate::message::{MappingError, Reason, short_string};
+use crate::outbox::{Extra, RelationName};
 
 use super::placeholders::{self, Placeholder};
-use super::{Event, Settings, optional_short_string};
+use super::{Event, Settings, TableRoute, optional_short_string};
 
 /// The resolved templates for the exchange and the routing key.
 #[derive(Debug)]
@@ -24,25 +24,46 @@ pub(super) struct Destination {
 enum Exchange {
     Constant(Arc<str>),
     Template(Template<Placeholder>),
+    /// The table's route uses a column that the settings do not declare. This is the error text.
+    Unresolved(String),
+}
+
+impl Exchange {
+    fn new(template: &Template, extras: &[Extra]) -> Exchange {
+        match template.constant() {
+            Some(name) => Exchange::Constant(name.into()),
+            None => Exchange::Template(placeholders::resolve(template, extras)),
+        }
+    }
 }
 
 impl Destination {
     pub(super) fn new(settings: &Settings) -> Destination {
         let extras = &settings.extras;
-        let exchange = |template: &Template| match template.constant() {
-            Some(name) => Exchange::Constant(name.into()),
-            None => Exchange::Template(placeholders::resolve(template, extras)),
-        };
-        let tables = settings.routes.iter().map(|route| {
-            let key = route.routing_key.as_ref().map(|key| placeholders::resolve(key, extras));
-            (route.table.clone(), route.exchange.as_ref().map(exchange), key)
-        });
-        Destination {
-            exchange: exchange(&settings.exchange),
+        let mut destination = Destination {
+            exchange: Exchange::new(&settings.exchange, extras),
             routing_key: placeholders::resolve(&settings.routing_key, extras),
-            tables: tables.collect(),
+            tables: Vec::new(),
             row_overrides: true,
-        }
+        };
+        destination.set_table_routes(settings, &[]);
+        destination
+    }
+
+    /// Uses the routes of the settings and the `recorded` ones, which were written for another configuration.
+    pub(super) fn set_table_routes(&mut self, settings: &Settings, recorded: &[TableRoute]) {
+        let extras = &settings.extras;
+        let resolve = |TableRoute { table, exchange, routing_key }: &TableRoute| {
+            let check = |template: &Template| template.check(placeholders::known_names(extras));
+            if let Err(error) = exchange.iter().chain(routing_key).try_for_each(check) {
+                let text =
+                    format!("the recorded route of {}.{} is invalid: {error}", table.schema, table.name);
+                return (table.clone(), Some(Exchange::Unresolved(text)), None);
+            }
+            let exchange = exchange.as_ref().map(|template| Exchange::new(template, extras));
+            (table.clone(), exchange, routing_key.as_ref().map(|key| placeholders::resolve(key, extras)))
+        };
+        self.tables = settings.routes.iter().chain(recorded).map(resolve).collect();
     }
 
     pub(super) fn exchange(&self, event: &Event<'_>) -> Result<Arc<str>, MappingError> {
@@ -54,6 +75,7 @@ impl Destination {
         let for_table = self.tables.iter().find(|(table, ..)| table == event.row.table);
         match for_table.and_then(|(_, exchange, _)| exchange.as_ref()).unwrap_or(&self.exchange) {
             Exchange::Constant(name) => Ok(Arc::clone(name)),
+            Exchange::Unresolved(text) => Err((Reason::MissingColumn, text.clone())),
             Exchange::Template(template) => {
                 Ok(short_string("exchange", &placeholders::rendered(template, event)?)?.into())
             }

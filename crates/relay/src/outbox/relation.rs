@@ -189,7 +189,11 @@ impl Relations {
         let is_this_table = |table: &&RelationName| {
             table.name.as_bytes() == message.name && table.schema.as_bytes() == message.schema
         };
-        let configured = outboxes.iter().find(is_this_table);
+        // A backfill describes the copied rows of a table that is not configured under the name of one that is.
+        let is_copied = |table: &FollowedTable| {
+            table.oid == message.id && table.until.is_none() && !outboxes.contains(&table.name)
+        };
+        let configured = outboxes.iter().find(is_this_table).filter(|_| !self.followed.iter().any(is_copied));
         let followed = self.followed.iter().find(|table| configured.is_none() && table.oid == message.id);
         let relation = if let Some(table) = configured.or(followed.map(|table| &table.name)) {
             let present = message.columns.iter().map(|column| (column.name, self.kind(column.type_id)));

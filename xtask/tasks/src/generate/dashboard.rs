@@ -55,6 +55,7 @@ const ROWS: &[(&str, &[Panel])] = &[
         "Missed and ignored data",
         &[
             Panel("Open gaps", Unit::Number, &["postrider_gaps"]),
+            Panel("Tables that are not read", Unit::Number, &["postrider_table_unread"]),
             Panel("Automatic recoveries", Unit::PerSecond, &["postrider_recoveries_total"]),
             Panel("Changes that are not events", Unit::PerSecond, &["postrider_events_ignored_total"]),
             Panel(

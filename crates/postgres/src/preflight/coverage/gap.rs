@@ -37,7 +37,7 @@ pub enum GapCause {
     PublicationChanged,
     /// Another table took the outbox's name.
     TableReplaced,
-    /// A table with rows was added to `outbox.table`.
+    /// A table was added to `outbox.table` with rows, or the relay did not read it for a time.
     TableAdded,
     /// A table that may have had rows became a partition.
     PartitionAttached,
@@ -58,6 +58,7 @@ impl fmt::Display for Gap {
             GapCause::SlotReplaced => write!(f, "an earlier slot may not have delivered its last events"),
             GapCause::PublicationChanged => write!(f, "the publication of {table} was changed"),
             GapCause::TableReplaced => write!(f, "{table} was replaced by another table"),
+            GapCause::TableAdded if self.from > 0 => write!(f, "the relay did not read {table} for a time"),
             GapCause::TableAdded => write!(f, "{table} had rows before the relay began to read it"),
             GapCause::PartitionAttached => {
                 write!(f, "{name} may have had rows before it was attached to {table}")

@@ -321,6 +321,9 @@ findings! {
     "A restart of RabbitMQ can move aggregates between [partitions](consumer-queues.md#partitions), because it does not \
      use Khepri. It is a note if the user may not read the feature flags."
     "On RabbitMQ 4, run `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
+118 UnreadTable "table_unread" "warning"
+    "`init` has added a table that the running relay does not read, or polls with other settings."
+    "Deploy a relay that lists the table, or [complete its removal](recovery.md#rolling-back) with `postrider init`."
 119 UnreadSlot "slot_unread" "warning"
     "Nobody reads the slot of another relay of this database, so it retains more and more WAL."
     "Start that relay. If it is retired, drop and forget its slot with the commands in the message."

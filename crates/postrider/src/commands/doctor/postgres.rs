@@ -61,6 +61,9 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     // The cause of an error has been reported above.
     let unread_slots = preflight::unread_slots(&admin, target.slot()).await.unwrap_or_default();
     findings.extend(warnings(Code::UnreadSlot, unread_slots));
+    if let Ok(inspection) = preflight::inspect(&admin, &target).await {
+        findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, &target)));
+    }
     let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
     if has_no_error(&findings) {
         findings.extend(Box::pin(rehearse(&admin, &target, config)).await);

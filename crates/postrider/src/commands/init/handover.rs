@@ -1,9 +1,10 @@
-//! Hands the tables that `init` adds to the running relay, and says whether the application may write to them.
+//! Records the tables that `init` adds and removes, and says whether the application may write to the added ones.
 
 use std::time::Duration;
 
-use postrider_postgres::internal::preflight::{self, added_tables};
-use postrider_postgres::{Admin, RelayTarget, Source, TableName};
+use postrider_postgres::internal::preflight::tables::{self, Additions, Listed};
+use postrider_postgres::internal::{Skipped, preflight, setup};
+use postrider_postgres::{Admin, Gap, GapCause, RelayTarget, Source};
 
 use super::summary::table_list;
 use crate::config::{Config, build};
@@ -12,36 +13,92 @@ use crate::output::{notice, print};
 /// A relay notices an added table at its next check, which by default is within a second.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Announces the tables `added`. Returns false if a relay is running that passes over their rows.
-pub(super) async fn add_tables(
-    config: &Config,
-    admin: &Admin,
-    target: &RelayTarget,
-    source: Source,
-    added: &[TableName],
-) -> anyhow::Result<bool> {
-    if source == Source::Wal {
-        added_tables::announce(admin, target, added, &build::mapping_hash(config)).await?;
+/// The change of tables that one `init` makes.
+pub(super) struct Handover {
+    listed: Listed,
+    additions: Additions,
+    limit: Duration,
+}
+
+impl Handover {
+    /// Call this before the source is changed.
+    pub(super) async fn prepare(config: &Config, admin: &Admin, target: &RelayTarget) -> Self {
+        let listed = build::listed_tables(config);
+        // The schema may be missing or old, and the next steps say which privilege is missing.
+        let additions = tables::prepare(admin, target, &listed).await.unwrap_or_default();
+        Self { listed, additions, limit: RELAY_TIMEOUT + config.postgres.report_every }
     }
-    if added.is_empty() || !preflight::inspect(admin, target).await?.source().is_active() {
-        return Ok(true);
+
+    /// Records the tables once all objects exist, and waits for a running relay to read the added ones.
+    pub(super) async fn record(&self, admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+        let Self { listed, additions, limit } = self;
+        let without_route = tables::record_init(admin, target, listed, additions).await?;
+        if !without_route.is_empty() {
+            notice(&format!(
+                "no route is recorded for {}, because an earlier release set it up; if it had an entry in rabbitmq.routes, \
+                 run init once with the previous configuration, or its remaining events go to rabbitmq.exchange",
+                table_list(&without_route)
+            ));
+        }
+        tables::wait_until_read(admin, target, listed, *limit).await?;
+        let inspection = preflight::inspect(admin, target).await?;
+        let has_reader = inspection.source().kind() == Source::Wal && inspection.source().is_active();
+        let warnings = tables::warnings(&inspection, target);
+        for warning in &warnings {
+            notice(&format!("{}: {}", warning.what, warning.why));
+        }
+        if has_reader && warnings.is_empty() && !additions.unread.is_empty() {
+            print(&format!("the running relay now also reads {}\n", table_list(&additions.unread)))?;
+        }
+        Ok(())
     }
-    let tables = table_list(added);
-    let limit = RELAY_TIMEOUT + config.postgres.report_every;
-    if source == Source::Polling {
-        notice(&format!(
-            "the running relay sends the events of {tables} with its own settings; if they need other columns, routes or \
-             formats, the application must not write to them until a relay with this configuration has taken over"
-        ));
-    } else if added_tables::wait_until_read(admin, target, limit).await? {
-        print(&format!("the running relay now also reads {tables}\n"))?;
-    } else {
-        notice(&format!(
-            "the application must not write to {tables} until a relay with this configuration has taken over, or those \
-             events will be a gap: the running relay has not begun to read them, as happens if it has another version or \
-             other settings for columns, routes or formats"
-        ));
-        return Ok(false);
+
+    /// Whether `--existing skip` applies to the gap. It must not give up events that were missed after their table was added,
+    /// because the option may remain in a deployment's arguments.
+    fn has_existing_rows(&self, gap: &Gap, target: &RelayTarget) -> bool {
+        let is_new = self.additions.new.iter().any(|table| gap.table == Some(table.to_string()));
+        is_gap_of_added_table(gap, target) && (gap.from == 0 || is_new)
     }
-    Ok(true)
+
+    /// Names the gaps that remain after `--existing skip`, if that option was given.
+    pub(super) async fn report_gaps(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        skips: bool,
+    ) -> anyhow::Result<()> {
+        if skips {
+            self.skip_existing_rows(admin, target).await?;
+        }
+        if let Err(gap) = preflight::inspect(admin, target).await?.check_no_gap(target) {
+            notice(&format!("{}: {}", gap.what, gap.why));
+        }
+        Ok(())
+    }
+
+    /// Gives up the rows that the added tables had before.
+    async fn skip_existing_rows(&self, admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+        let is_skipped = |gap: &Gap| self.has_existing_rows(gap, target);
+        if !preflight::inspect(admin, target).await?.gaps().iter().any(is_skipped) {
+            return Ok(());
+        }
+        let mut gaps = setup::dismiss_gaps(admin, target, is_skipped).await?;
+        // What remains is not stored yet, because the running relay does not read the table.
+        let unstored: Vec<Gap> =
+            preflight::inspect(admin, target).await?.gaps().into_iter().filter(is_skipped).collect();
+        let unread: Vec<String> = unstored.iter().filter_map(|gap| gap.table.clone()).collect();
+        tables::skip_existing_rows(admin, target, &self.listed, &unread).await?;
+        gaps.extend(unstored);
+        for gap in gaps {
+            Skipped::Gap(&gap).record(admin, target.slot()).await?;
+            print(&format!("skipped: {gap}\n"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether the gap has rows that were written to a configured table while the relay did not read it.
+pub(super) fn is_gap_of_added_table(gap: &Gap, target: &RelayTarget) -> bool {
+    gap.cause == GapCause::TableAdded
+        && target.tables().iter().any(|table| gap.table == Some(table.to_string()))
 }

@@ -48,7 +48,8 @@ pub(super) fn page(report: &Report, name: &str) -> String {
     if report.is_before_init {
         return render(&lines);
     }
-    lines.extend(report.unread_slots.iter().map(|slot| ("warning", format!("{}: {}", slot.what, slot.why))));
+    let warnings = report.table_warnings.iter().chain(&report.unread_slots);
+    lines.extend(warnings.map(|warning| ("warning", format!("{}: {}", warning.what, warning.why))));
     if let Some(quarantine) = &report.quarantine {
         lines.push(("quarantine", quarantine_summary(quarantine)));
     } else if let Some(error) = &report.quarantine_error {
@@ -254,6 +255,7 @@ mod tests {
             gaps: Vec::new(),
             gap_summary: None,
             unread_slots: Vec::new(),
+            table_warnings: Vec::new(),
             is_before_init: false,
             quarantine: Some(Undelivered {
                 parked: 12,

@@ -32,7 +32,8 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
     for route in &rabbitmq.routes {
         ensure!(
             outbox.table.contains(&route.table),
-            "read rabbitmq.routes: {} is not in outbox.table",
+            "read rabbitmq.routes: {} is not in outbox.table; if you are removing that table, delete this entry too, \
+             because the database remembers the route for the table's remaining events",
             route.table
         );
     }

@@ -131,7 +131,7 @@ impl Facts {
             }
             (Some(_), failed) => (Slot::Readable, failed),
         };
-        let (unsent, gaps) = (inspection.check_backfill_done(target).err(), inspection.gaps());
+        let (unsent, gaps) = (inspection.check_backfill_done(target).err(), inspection.recoverable_gaps());
         let has = |cause| gaps.iter().any(|gap| gap.cause == cause);
         let reader = inspection.slot.as_ref().and_then(|slot| slot.active_pid).map(Holder::Reading);
         let facts = Self {

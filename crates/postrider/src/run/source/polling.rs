@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use postrider_postgres::internal::preflight::tables::{self, Listed, Unlisted};
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
@@ -40,6 +41,7 @@ pub(crate) struct Polling {
 struct Settings {
     server: Server,
     target: RelayTarget,
+    listed: Listed,
     polling: config::Polling,
     check_every: Duration,
     stalled_after: Duration,
@@ -108,8 +110,12 @@ impl Settings {
             warn!("the database may have gone back: it was restored, copied or promoted; {GONE_BACK_ADVICE}");
         }
         source::check_captured_numbers(&admin, target).await?;
-        let inspection = monitor::check(&self, &admin).await?;
-        let tables = inspection.poller().map(|poller| poller.followed_tables(target)).unwrap_or_default();
+        let mut inspection = monitor::check(&self, &admin).await?;
+        if tables::record_takeover(&admin, target, &self.listed, &inspection).await? {
+            inspection = monitor::check(&self, &admin).await?;
+        }
+        let unlisted = Unlisted::of(&inspection, &self.listed);
+        let (tables, routes) = (unlisted.polled_tables(&inspection, target), unlisted.routes().to_vec());
         let source_identity = preflight::source_identity(&admin, Source::Polling).await?;
         let stream = PollStream::start(lease, self.polling.interval, tables.clone(), self.end).await?;
         info!(%holder, "this relay has the lease and polls {}", admin.endpoint());
@@ -126,6 +132,7 @@ impl Settings {
             id_scope: IdScope::CommitTime,
             source_identity,
             tables,
+            routes,
         };
         Ok(Attempt::Connected(Box::new(active), Box::new(session)))
     }
@@ -153,6 +160,7 @@ impl Polling {
         let settings = Settings {
             server: build::server(config)?,
             target: build::target(config)?,
+            listed: build::listed_tables(config),
             polling: config.polling,
             check_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,

@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, OptionFuture};
+use postrider_postgres::internal::preflight::tables::{Listed, Unlisted};
 use postrider_postgres::internal::setup;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
-    SlotStream, TableName,
+    SlotStream,
 };
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::{sleep_until, timeout};
@@ -50,10 +51,9 @@ pub(crate) struct Replication {
     target: RelayTarget,
     /// The same, with the tables that the latest session reads because `init` has added them.
     session_target: RelayTarget,
-    /// The tables that `init` had announced when that session began.
-    announced: Vec<TableName>,
-    /// See [`build::mapping_hash`].
-    mapping_hash: String,
+    listed: Listed,
+    /// What the database recorded about other tables when that session began.
+    unlisted: Unlisted,
     report_every: Duration,
     stalled_after: Duration,
     driver: Arc<Driver>,
@@ -162,8 +162,8 @@ impl Replication {
             server,
             session_target: target.clone(),
             target,
-            announced: Vec::new(),
-            mapping_hash: build::mapping_hash(config),
+            listed: build::listed_tables(config),
+            unlisted: Unlisted::default(),
             report_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
             driver,

@@ -2,6 +2,7 @@
 
 mod changes;
 mod fixture;
+mod rollbacks;
 
 use anyhow::{Result, ensure};
 use testenv::relay::Program;

@@ -21,6 +21,7 @@ pub(super) enum Fault {
     NoRelay,
     FrozenWalsender,
     Gap,
+    StalledDeployment,
     LostSlot,
     Replay,
     HandlerFails,
@@ -47,7 +48,7 @@ const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 14] = [
+    pub(super) const ALL: [Fault; 15] = [
         Fault::FullQueue,
         Fault::Spilling,
         Fault::BrokerStopped,
@@ -57,6 +58,7 @@ impl Fault {
         Fault::NoRelay,
         Fault::FrozenWalsender,
         Fault::Gap,
+        Fault::StalledDeployment,
         Fault::LostSlot,
         Fault::Replay,
         Fault::HandlerFails,
@@ -76,6 +78,7 @@ impl Fault {
             Fault::NoRelay => "both relays are killed",
             Fault::FrozenWalsender => "the walsender is frozen",
             Fault::Gap => "the outbox leaves the publication and rejoins it",
+            Fault::StalledDeployment => "init adds a table with other settings, and no relay follows",
             Fault::LostSlot => "the slot is dropped, with recover.auto on",
             Fault::Replay => "all events are replayed twice",
             Fault::HandlerFails => "a consumer's handler always fails for some events",
@@ -106,6 +109,7 @@ impl Fault {
             Fault::NoRelay => &["PostriderAbsent"],
             Fault::FrozenWalsender => &["PostriderStreamStalled"],
             Fault::Gap => &["PostriderGap"],
+            Fault::StalledDeployment => &["PostriderTableNotRead"],
             Fault::LostSlot => &["PostriderRecovered"],
             Fault::Replay => &["PostriderInboxDuplicates"],
             Fault::HandlerFails => &["PostriderInboxRetries", "PostriderInboxFailed"],
@@ -159,6 +163,15 @@ impl Fault {
                 let rejoin =
                     format!("{alter} drop table postrider.outbox; {alter} add table postrider.outbox");
                 Ok(env.sql().await?.batch_execute(&rejoin).await?)
+            }
+            Fault::StalledDeployment => {
+                let migration = format!(
+                    "create table tenant (like postrider.outbox including all); alter publication {} add table tenant",
+                    env.name()
+                );
+                env.sql().await?.batch_execute(&migration).await?;
+                let next = env.admin.clone().set("outbox.table", "postrider.outbox,tenant");
+                next.set("message.format", "envelope").expect(&["init"]).await.map(drop)
             }
             Fault::LostSlot => {
                 fixture.env.program = fixture.env.program.clone().set("recover.auto", "true");
@@ -218,6 +231,7 @@ impl Fault {
             Fault::NoStandby | Fault::NoRelay => fixture.start().await,
             Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGCONT).await,
             Fault::Gap => with_relays_stopped(fixture, &["recover"]).await,
+            Fault::StalledDeployment => env.admin.expect(&["init"]).await.map(drop),
             Fault::LostSlot | Fault::Replay => Ok(()),
             Fault::AbandonedMessages => env
                 .admin

@@ -1,6 +1,7 @@
 //! Checks the triggers of a polling session periodically, records gaps, and measures the backlog.
 
 use postrider_postgres::internal::preflight;
+use postrider_postgres::internal::preflight::tables::Unlisted;
 use postrider_postgres::{Admin, Error, Inspection};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -8,7 +9,7 @@ use tokio::time::sleep;
 use super::Settings;
 use crate::health::{Pending, Source};
 use crate::run::reuse_or_connect;
-use crate::run::source::log_new_warnings;
+use crate::run::source::{log_new_warnings, warnings};
 
 /// A single slow check does not end the session, because that would cause duplicates.
 const FAILURES_MAX: u32 = 3;
@@ -44,8 +45,14 @@ pub(super) async fn run(
 
 async fn check_periodically(settings: &Settings, latest: &watch::Sender<Box<Inspection>>) -> Error {
     let (mut connection, mut failures, mut logged) = (None, 0, Vec::new());
+    let unlisted = Unlisted::of(&latest.borrow(), &settings.listed);
     loop {
-        log_new_warnings(&mut logged, latest.borrow().coverage_warnings(&settings.target));
+        if unlisted.is_outdated(&latest.borrow(), &settings.listed) {
+            return Error::Outage(
+                "init has changed the route of a table, which requires a new session".to_owned(),
+            );
+        }
+        log_new_warnings(&mut logged, warnings(&latest.borrow(), &settings.target));
         sleep(settings.check_every).await;
         let result = async {
             let admin = reuse_or_connect(connection.take(), &settings.server).await?;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::internal::preflight::added_tables;
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
@@ -91,10 +90,9 @@ impl Replication {
         }
     }
 
-    /// Whether a new session would read other tables. None could start if a configured table has been renamed.
-    fn has_new_announcement(&self, inspection: &Inspection) -> bool {
-        added_tables::announced(inspection, &self.target, &self.mapping_hash) != self.announced
-            && inspection.check(&self.target).is_ok()
+    /// Whether a new session would have other tables or routes. None could start if a configured table has been renamed.
+    fn have_tables_changed(&self, inspection: &Inspection) -> bool {
+        self.unlisted.is_outdated(inspection, &self.listed) && inspection.check(&self.target).is_ok()
     }
 
     pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
@@ -147,7 +145,7 @@ impl Replication {
                     None if self.backfill.is_none() && self.driver.is_due(&self.target, &inspection) => {
                         self.restart("pausing the stream to repair a gap")
                     }
-                    None if self.has_new_announcement(&inspection) => {
+                    None if self.have_tables_changed(&inspection) => {
                         self.restart("init has changed the outbox tables, starting a new session")
                     }
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),

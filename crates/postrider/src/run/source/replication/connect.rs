@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::TryFutureExt as _;
-use postrider_postgres::internal::preflight::added_tables;
+use postrider_postgres::internal::preflight::tables::{self, Unlisted};
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
@@ -20,7 +20,7 @@ use crate::run::recovery::driver::{Driver, SlotStart};
 use crate::run::recovery::plan::Step;
 use crate::run::source::reconnect::Reconnect;
 use crate::run::source::{
-    Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup, log_new_warnings,
+    Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup, log_new_warnings, warnings,
 };
 
 /// The inputs of one connection attempt.
@@ -164,8 +164,8 @@ impl Replication {
         self.warn_if_synchronous(&inspection);
         let (target, report_every) = (self.target.clone(), self.report_every);
         let standbys = inspection.standbys.clone();
-        self.announced = added_tables::announced(&inspection, &target, &self.mapping_hash);
-        let announced = self.announced.clone();
+        self.unlisted = Unlisted::of(&inspection, &self.listed);
+        let (listed, unlisted) = (self.listed.clone(), self.unlisted.clone());
         let connect = async move {
             let history = source::timeline_history(&admin, &target).await?;
             preflight::repair_earlier_restore(&admin, target.slot()).await?;
@@ -173,9 +173,9 @@ impl Replication {
             // A backfill leaves the slot where it is.
             let start = if sends_backfill { Lsn(0) } else { delivered };
             let source_identity = preflight::source_identity(&admin, Source::Wal).await?;
-            let session_target = added_tables::extend(&admin, &target, &announced).await?;
+            let session_target = unlisted.extend(&admin, &target).await?;
             let stream = SlotStream::resume(&admin, &session_target, report_every, start).await?;
-            added_tables::finish_handover(&admin, &target, &inspection).await?;
+            tables::record_takeover(&admin, &target, &listed, &inspection).await?;
             let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot()) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
@@ -205,7 +205,10 @@ impl Replication {
             inspection,
         } = connected;
         self.session_target = session_target;
-        let (walsender_pid, tables) = (streaming.stream.walsender_pid(), streaming.stream.followed_tables());
+        let walsender_pid = streaming.stream.walsender_pid();
+        // The first entry for a table counts, and a copied row is newer than the position at which its table has left.
+        let mut tables = if backfill.is_some() { tables::backfill_tables(&inspection) } else { Vec::new() };
+        tables.extend(streaming.stream.followed_tables());
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.driver.on_session_start(Source::Wal);
         self.last_frame_at = Instant::now();
@@ -226,14 +229,14 @@ impl Replication {
             id_scope: IdScope::Cluster { system_identifier: inspection.system_identifier, history },
             source_identity,
             tables,
+            routes: self.unlisted.routes().to_vec(),
         }))
     }
 
     /// Logs each coverage problem when it appears, except during the backfill that repairs it.
     pub(super) fn warn_about_coverage(&mut self, inspection: &Inspection) {
-        let warnings =
-            if self.backfill.is_some() { Vec::new() } else { inspection.coverage_warnings(&self.target) };
-        log_new_warnings(&mut self.coverage_warnings, warnings);
+        let current = if self.backfill.is_some() { Vec::new() } else { warnings(inspection, &self.target) };
+        log_new_warnings(&mut self.coverage_warnings, current);
     }
 
     /// Logs once for each value of `synchronous_standby_names` that matches the relay.
