@@ -13,6 +13,7 @@
 //! | `step` | The configurations and steps, and the text format of a [`Sequence`] |
 //! | `lifecycle`, `reference` | The model |
 //! | `generate`, `pairs` | Chooses and simplifies sequences, and counts the [`Pairs`] of steps that they cover |
+//! | `rollout` | The steps and the model of a [`Rollout`], in which outbox tables come and go |
 //! | `driver` | Performs the steps and compares the system with the model |
 
 mod driver;
@@ -20,6 +21,7 @@ mod generate;
 mod lifecycle;
 mod pairs;
 mod reference;
+mod rollout;
 mod step;
 
 use std::collections::BTreeMap;
@@ -29,13 +31,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 
-use self::driver::{Clusters, Driver};
+use self::driver::{Clusters, Driver, RolloutDriver};
 use self::reference::{Model, Wait};
 use self::step::{Shape, Step};
 use crate::LIMIT;
 
 pub use generate::Generator;
 pub use pairs::Pairs;
+pub use rollout::Rollout;
 pub use step::Sequence;
 
 /// The delay of scheduled events that do not fall due during their sequence.
@@ -141,6 +144,27 @@ impl Runner {
             }
             step_time *= 2;
         }
+    }
+
+    /// Runs a rollout. If a step fails, the error has the steps up to that one.
+    pub async fn roll_out(&mut self, rollout: &Rollout) -> Result<()> {
+        let mut driver =
+            RolloutDriver::start(&self.clusters, &self.amqp_url, &self.binary, rollout, self.patience)
+                .await?;
+        let mut state = rollout::State::new(rollout.source);
+        for (at, &step) in rollout.steps.iter().enumerate() {
+            let after = state
+                .after(step)
+                .with_context(|| format!("apply step {} to the model: it refuses `{step}`", at + 1))?;
+            driver.step(step, state, after).await.with_context(|| {
+                format!(
+                    "{}\nAfter the last step",
+                    Rollout { steps: rollout.steps[..=at].to_vec(), ..*rollout }
+                )
+            })?;
+            state = after;
+        }
+        driver.finish().await
     }
 
     /// Removes steps and settings for as long as the last step still fails, or until `limit` has passed.

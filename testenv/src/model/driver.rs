@@ -8,6 +8,7 @@ mod compare;
 mod database;
 mod queues;
 mod races;
+mod rollout;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use crate::process::seed;
 use crate::relay::{Program, Relay};
 use crate::{LIMIT, Source, Sql, eventually};
 
+pub(super) use self::rollout::RolloutDriver;
 pub(super) use database::Clusters;
 
 /// The relay's `retry.max_ms`.

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use testenv::model::{Failure, Generator, Pairs, Races, Runner, Sequence};
-use testenv::{RabbitMq, RabbitMqOptions};
+use testenv::model::{Failure, Generator, Pairs, Races, Rollout, Runner, Sequence};
+use testenv::{RabbitMq, RabbitMqOptions, Source};
 use xtask::cli::ModelArgs;
 use xtask::workspace;
 
@@ -41,18 +41,19 @@ pub(crate) async fn run(root: &Path, arguments: ModelArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs generated sequences, and returns how many have failed.
+/// Runs generated sequences, each followed by a rollout, and returns how many have failed.
 async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("model: seed {seed}, {} minutes", arguments.minutes);
     let generator = RefCell::new(Generator::new(seed, &arguments.without));
-    let (pairs, sequences, failures) = (RefCell::new(Pairs::default()), Cell::new(0), Cell::new(0));
+    let (pairs, sequences, failures) = (RefCell::new(Pairs::default()), Cell::new(0_u64), Cell::new(0));
     let (began, limit) = (Instant::now(), Duration::from_secs(60 * arguments.minutes));
     // A sequence spends much of its time waiting for due times, so the runners share one thread.
     let work = async |mut runner: Runner| {
         while began.elapsed() < limit && (failures.get() == 0 || arguments.keep_going) {
             let sequence = generator.borrow_mut().sequence()?;
-            sequences.set(sequences.get() + 1);
+            let number = sequences.get() + 1;
+            sequences.set(number);
             let setup = sequence.to_string().lines().next().unwrap_or_default().to_owned();
             println!("{:7.1} s  {:>3}  {setup}", began.elapsed().as_secs_f64(), sequences.get());
             let failure = runner.run(&sequence).await?;
@@ -60,6 +61,10 @@ async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
             if let Some(failure) = failure {
                 failures.set(failures.get() + 1);
                 report(&mut runner, failure, arguments).await?;
+            }
+            let source = if number % 3 == 0 { Source::Polling } else { Source::Wal };
+            if !roll_out(&mut runner, &Rollout::generate(seed.wrapping_add(number), source)).await {
+                failures.set(failures.get() + 1);
             }
         }
         anyhow::Ok(runner.races)
@@ -73,7 +78,7 @@ async fn explore(runners: Vec<Runner>, arguments: &ModelArgs) -> Result<usize> {
     for (case, steps) in generator.borrow().undetermined() {
         println!("{steps:>9}  {case}");
     }
-    println!("{} of {sequences} sequences passed with --seed {seed}", sequences - failures);
+    println!("{failures} of {sequences} sequences and as many rollouts failed with --seed {seed}");
     Ok(failures)
 }
 
@@ -83,11 +88,17 @@ async fn repeat(runner: &mut Runner, arguments: &ModelArgs) -> Result<usize> {
     for path in &arguments.sequence {
         println!("{}", path.display());
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        match runner.run(&text.parse::<Sequence>()?).await {
-            Ok(None) => continue,
-            Ok(Some(failure)) => report(runner, failure, arguments).await?,
-            Err(error) if arguments.keep_going => println!("failed to {error:#}"),
-            Err(error) => return Err(error),
+        if text.lines().any(|line| line.starts_with("rollout ")) {
+            if roll_out(runner, &text.parse()?).await {
+                continue;
+            }
+        } else {
+            match runner.run(&text.parse::<Sequence>()?).await {
+                Ok(None) => continue,
+                Ok(Some(failure)) => report(runner, failure, arguments).await?,
+                Err(error) if arguments.keep_going => println!("failed to {error:#}"),
+                Err(error) => return Err(error),
+            }
         }
         failures += 1;
         if !arguments.keep_going {
@@ -96,6 +107,15 @@ async fn repeat(runner: &mut Runner, arguments: &ModelArgs) -> Result<usize> {
     }
     println!("{}", runner.races);
     Ok(failures)
+}
+
+/// Returns whether the rollout has passed.
+async fn roll_out(runner: &mut Runner, rollout: &Rollout) -> bool {
+    runner
+        .roll_out(rollout)
+        .await
+        .inspect_err(|error| println!("\nThis rollout fails:\n\n{error:#}\n"))
+        .is_ok()
 }
 
 async fn report(runner: &mut Runner, failure: Failure, arguments: &ModelArgs) -> Result<()> {

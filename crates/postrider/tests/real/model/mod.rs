@@ -2,11 +2,12 @@
 
 mod extended {
     use anyhow::{Context as _, Result, bail, ensure};
-    use testenv::Scope;
-    use testenv::model::{Generator, Pairs, Runner};
+    use testenv::model::{Generator, Pairs, Rollout, Runner};
+    use testenv::{Scope, Source};
 
     /// Each file has a sequence that once failed.
     const SEQUENCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/model/sequences");
+    const ROLLOUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/model/rollouts");
 
     async fn runner() -> Result<Runner> {
         Runner::start(env!("CARGO_BIN_EXE_postrider"), &Scope::shared("model").await?.amqp_url()).await
@@ -43,6 +44,34 @@ mod extended {
             if let Some(failure) = runner.run(&sequence).await.with_context(|| format!("run {name}"))? {
                 bail!("{name}:\n{failure}");
             }
+        }
+        Ok(())
+    }
+
+    async fn roll_out_generated(seeds: std::ops::Range<u64>) -> Result<()> {
+        let mut runner = runner().await?;
+        for seed in seeds {
+            let source = if seed % 3 == 0 { Source::Polling } else { Source::Wal };
+            runner.roll_out(&Rollout::generate(seed, source)).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn generated_rollouts_lose_no_event() -> Result<()> {
+        roll_out_generated(0..2).await
+    }
+
+    #[tokio::test]
+    async fn more_generated_rollouts_lose_no_event() -> Result<()> {
+        roll_out_generated(2..14).await
+    }
+
+    #[tokio::test]
+    async fn recorded_rollouts_lose_no_event() -> Result<()> {
+        let mut runner = runner().await?;
+        for entry in std::fs::read_dir(ROLLOUTS)? {
+            runner.roll_out(&std::fs::read_to_string(entry?.path())?.parse()?).await?;
         }
         Ok(())
     }
