@@ -4,6 +4,7 @@ mod database;
 pub(crate) mod rehearsal;
 mod server_facts;
 mod slot;
+mod values;
 
 use tokio::time::timeout;
 
@@ -25,6 +26,7 @@ use crate::{operator, preflight, source};
 
 pub use database::{check_message_ids, foreign_logins, untracked_sessions};
 pub use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
+pub use values::{check_filter_values, check_status_values};
 
 const CONNECT: &str = "connect for replication";
 

@@ -81,7 +81,7 @@ pub mod internal {
     pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};
     pub use crate::operator::deferred;
     pub use crate::operator::events::{EventFilter, OutboxRow};
-    pub use crate::operator::find::{FoundEvents, FoundRow, Outstanding, RowProof, Skipped};
+    pub use crate::operator::find::{FoundEvents, FoundRow, Outstanding, RowProof};
     pub use crate::operator::replay::control::ReplaySupport;
     pub use crate::operator::replay::{ReplayTo, RowLocation};
     pub use crate::operator::requests::Withdrawal;
@@ -89,10 +89,12 @@ pub mod internal {
     pub use crate::operator::stored_events::StoredEvent;
     pub use crate::prune::Activity;
     pub use crate::prune::cancellations::Remaining;
+    pub use crate::prune::skipped::Skipped;
     pub use crate::quarantine::rewrite::RebuiltMessage;
     pub use crate::setup::init::PublishedTables;
     pub use crate::setup::slot::UnsentEvents;
     pub use crate::sql::state::RowState;
+    pub use crate::sql::target::Marking;
 
     pub mod preflight {
         pub use crate::preflight::*;

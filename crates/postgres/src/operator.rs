@@ -3,6 +3,7 @@
 //! This file has two operations that belong to none of them: the test event, and the check of the publication for
 //! `doctor --fix`.
 
+pub(crate) mod column_values;
 mod compat;
 pub mod deferred;
 pub mod erase;
@@ -26,6 +27,7 @@ use crate::preflight::relay_row::COMMITS_LOCALLY;
 use crate::sql::quote::quoted;
 use crate::sql::target::{RelayTarget, TableName};
 
+pub use column_values::{DeclaredValues, count_values, declared_values};
 pub use compat::wait_for_backlogs;
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::{find_events, has_stored_events};
@@ -43,7 +45,7 @@ pub use requests::{
 };
 pub use scheduled::{sample_pending, scheduled_events};
 pub use stored_events::{retried_positions, stored_events_at};
-pub use table_sample::{describe_table, read_last_rows, read_recent_rows};
+pub use table_sample::{describe_table, read_last_rows, read_recent_rows, read_unsent_rows};
 pub use unread::Unread;
 
 /// Commits the test event as a logical decoding message, which needs no table and no table privileges. The commit does

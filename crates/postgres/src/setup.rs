@@ -9,6 +9,7 @@ pub(crate) mod recover;
 mod script;
 pub(crate) mod slot;
 mod switch;
+pub mod takeover;
 
 pub use apply::check_role_creation;
 pub use init::{

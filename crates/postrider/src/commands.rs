@@ -19,11 +19,13 @@ mod recover;
 mod remap;
 mod replay;
 mod route;
+mod row_selection;
 mod selection;
 mod setup_progress;
 mod slot;
 mod sql;
 mod status;
+mod status_column;
 mod tail;
 mod unread;
 

@@ -211,7 +211,10 @@ pub(crate) struct Retry {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Quarantine {
     pub(crate) scope: QuarantineScope,
+    /// `drop` is `Accept` together with `drops_unrouted`.
     pub(crate) unrouted: Unrouted,
+    #[serde(skip)]
+    pub(crate) drops_unrouted: bool,
     pub(crate) burst_events: u32,
     pub(crate) auto_retry: bool,
     /// `None` keeps finished rows indefinitely.

@@ -16,7 +16,8 @@ pub use replays::ReplayProgress;
 pub(crate) use replays::Replays;
 pub use settings::{Options, QuarantineScope, Settings, Unrouted};
 pub use telemetry::{
-    Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, StuckEvent, TracedEvent,
+    Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, SentRow, StuckEvent,
+    TracedEvent,
 };
 pub(crate) use telemetry::{Record, StuckEvents};
 

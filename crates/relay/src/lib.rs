@@ -54,8 +54,8 @@ pub use compat::*;
 /// What only Postrider's own crates need. These items can change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::context::{EventSummary, StuckEvent, TracedEvent};
+    pub use crate::context::{EventSummary, SentRow, StuckEvent, TracedEvent};
     pub use crate::mapping::{EventRow, Item, ReplayOrigin};
-    pub use crate::outbox::COPY_MARKER;
+    pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
     pub use crate::quarantine::waiting::WaitingStats;
 }

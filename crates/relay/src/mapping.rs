@@ -62,6 +62,10 @@ pub struct EventRow {
     pub replay: Option<ReplayOrigin>,
     /// The event's type, if `message.type_names` is set but does not list it.
     pub unlisted_type: Option<Box<str>>,
+    /// The row was read from its table some time after its commit.
+    pub is_copy: bool,
+    /// The index of the row's table in [`Settings::tables`], if the mapper was asked for it.
+    pub table: Option<u16>,
 }
 
 impl From<UnmappableRow> for EventRow {
@@ -73,6 +77,8 @@ impl From<UnmappableRow> for EventRow {
             due_lacks_offset: false,
             replay: None,
             unlisted_type: None,
+            is_copy: false,
+            table: None,
         }
     }
 }
@@ -273,6 +279,8 @@ impl Mapping {
                 due_lacks_offset: self.due_lacks_offset(row),
                 replay: None,
                 unlisted_type: self.take_unlisted_type(),
+                is_copy,
+                table: None,
             }
         })
     }
@@ -301,13 +309,17 @@ impl Mapping {
         }
     }
 
-    /// Whether the row matches `outbox.only`. If a filter column is missing the row matches, so that it is
-    /// quarantined instead of silently skipped.
+    /// Whether the row matches `outbox.only`. Several filters on one column are alternatives. If a filter column is missing
+    /// the row matches, so that it is quarantined instead of silently skipped.
     pub(crate) fn matches_filters(&self, layout: &Layout, values: &[Value<'_>]) -> bool {
-        let only = &self.settings.only;
+        let Settings { only, extras, .. } = &self.settings;
         only.is_empty()
             || layout.with_row(values, |row| {
-                only.iter().all(|(number, text)| row.extra(*number).matches_filter(text))
+                only.iter().all(|(number, _)| {
+                    let mut alternatives =
+                        only.iter().filter(|(other, _)| extras[*other].column == extras[*number].column);
+                    alternatives.any(|(other, text)| row.extra(*other).matches_filter(text))
+                })
             })
     }
 

@@ -6,6 +6,7 @@ mod command;
 mod epoch;
 mod erasure;
 mod extra;
+mod filter;
 mod json_path;
 mod relation;
 mod row;
@@ -18,6 +19,7 @@ pub(crate) use command::{OperatorRequest, Replay, StoredRequest};
 pub use epoch::EpochUnit;
 pub use erasure::{Erasures, EventIdentity};
 pub use extra::{Extra, ExtraError, ExtraPlace};
+pub use filter::{filter_can_match, filter_matches};
 pub(crate) use json_path::columns_of;
 #[cfg(test)]
 pub(crate) use relation::ColumnRef;

@@ -3,7 +3,7 @@
 //! The catalog checks know some obstacles and their fixes. Any other one, such as a trigger or a constraint on one of
 //! Postrider's tables, appears here as the step that failed and the server's message.
 
-use postrider_relay::{EpochUnit, Role};
+use postrider_relay::Role;
 
 use super::{Finding, FindingCode};
 use crate::connect::admin::Admin;
@@ -18,7 +18,7 @@ use crate::source::backfill::outbox_table::Outbox;
 use crate::source::polling::lease::Lease;
 use crate::source::wal::acknowledged;
 use crate::sql::quote::{literal, quoted};
-use crate::sql::target::{RelayTarget, TableName};
+use crate::sql::target::{Marking, RelayTarget, TableName};
 use crate::{operator, preflight, prune, quarantine, source};
 
 /// A relay briefly opens more connections than it keeps, and should have room for at least this many.
@@ -177,8 +177,8 @@ pub enum Feature<'a> {
     Recovery,
     /// `prune.older_than`, with `prune.archive_table`.
     Pruning(&'a Retention),
-    /// `outbox.published_at`, with its value.
-    Marking(&'a str),
+    /// `outbox.published_at` or `outbox.delete_published`, with its value.
+    Marking(&'a Marking),
     /// `canary.every_s`.
     Canary,
 }
@@ -236,8 +236,8 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
             (Feature::Pruning(retention), Some(limits)) => {
                 Box::pin(prune::rehearsal::prune(admin, target, outbox, retention, limits)).await?
             }
-            (Feature::Marking(setting), Some(limits)) => {
-                Box::pin(prune::rehearsal::mark(admin, outbox, setting, limits)).await?
+            (Feature::Marking(marking), _) => {
+                Box::pin(prune::rehearsal::mark(admin, outbox, marking)).await?
             }
             _ => rehearse_copy(admin, target, outbox).await.map(|()| None)?,
         });
@@ -285,9 +285,13 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                 }
                 identifying_expressions(&outbox) + &outbox.due_time().unwrap_or_default()
             }
-            Feature::Marking(setting) => {
-                needs.table(&outbox.name, &["select"]);
-                needs.column_update(&outbox, EpochUnit::split(setting).0);
+            Feature::Marking(marking) => {
+                if let Some(column) = marking.column() {
+                    needs.table(&outbox.name, &["select"]);
+                    needs.column_update(&outbox, column);
+                } else {
+                    needs.table(&outbox.name, &["select", "update", "delete"]);
+                }
                 identifying_expressions(&outbox)
             }
             Feature::Canary => continue,

@@ -1,6 +1,6 @@
 //! Describes a table and reads its most recent rows, for `preview`, `config --from-table` and `doctor`.
 
-use postrider_relay::{Columns, Frame};
+use postrider_relay::{Columns, Frame, Role};
 
 use super::events::with_select_grants;
 use super::quarantine_view::SCAN_TIMEOUT;
@@ -10,15 +10,16 @@ use crate::error::{Error, FatalProblem};
 use crate::preflight::untrusted_code::Access;
 use crate::quarantine::looks_like_due_time;
 use crate::source::backfill::frames;
+use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::quote::quoted;
-use crate::sql::target::TableName;
+use crate::sql::quote::{comma_list, quoted};
+use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
 
 /// The columns of a table that replication sends, and optionally some of its rows.
 #[derive(Clone, Debug)]
 pub struct TableSample {
-    outbox: Outbox,
+    pub(super) outbox: Outbox,
     /// The columns in table order.
     pub columns: Vec<TableColumn>,
     /// Each row's values as PostgreSQL prints them, oldest row first. Filled by [`Admin::read_recent_rows`].
@@ -135,6 +136,28 @@ pub async fn read_last_rows(admin: &Admin, table: &mut TableSample) -> Result<()
     read_rows(admin, table, &format!("where {is_late} limit 50")).await
 }
 
+/// Reads one unmarked row for each combination of the columns that usually decide its route. It reads none if the target marks
+/// no rows, and fails if the search takes more than a few seconds.
+pub async fn read_unsent_rows(
+    admin: &Admin,
+    table: &mut TableSample,
+    target: &RelayTarget,
+) -> Result<(), Error> {
+    table.rows.clear();
+    let Some(marking) = target.marking() else { return Ok(()) };
+    let outbox = &table.outbox;
+    let roles = [Role::AggregateType, Role::EventType, Role::RoutingKey, Role::Exchange];
+    let columns = roles.iter().filter_map(|role| outbox.find_column(&target.mapping().get(*role).column));
+    let route = comma_list(columns.map(|column| format!("{}::text", column.reference())));
+    let is_unmarked = Mark::find(outbox, marking)?.is_unmarked;
+    let clauses = format!(
+        "where {is_unmarked} and o.ctid = any (array(
+           select distinct on (array[{route}]::text[]) o.ctid from {} o where {is_unmarked} limit 200))",
+        outbox.from()
+    );
+    admin.rehearse("read the unsent rows", read_rows(admin, table, &clauses)).await
+}
+
 /// Reads the rows `o` that the SQL `clauses` select.
 async fn read_rows(admin: &Admin, table: &mut TableSample, clauses: &str) -> Result<(), Error> {
     let (what, outbox) = ("read recent rows", &table.outbox);
@@ -158,6 +181,15 @@ impl TableSample {
             return read_recent_rows(admin, self, limit).await;
         }
         read_rows(admin, self, &format!("order by o.{} desc, o.ctid desc limit {limit}", quoted(time))).await
+    }
+
+    /// The OID of a column's base type, and its value in each row. `None` is NULL.
+    #[doc(hidden)]
+    pub fn values_of(&self, name: &str) -> Option<(u32, Vec<Option<String>>)> {
+        let index = self.outbox.columns.iter().position(|column| column.name == name)?;
+        let text = |value: &Vec<u8>| String::from_utf8_lossy(value).into_owned();
+        let values = self.rows.iter().map(|row| row[index].as_ref().map(text)).collect();
+        Some((self.outbox.columns[index].type_id, values))
     }
 
     /// Finds a column by its exact name.

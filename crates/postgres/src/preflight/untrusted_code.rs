@@ -28,6 +28,13 @@ pub(crate) enum Access {
     Delete,
 }
 
+impl Access {
+    /// The kind of statement that marks a row.
+    pub(crate) fn of(marking: &crate::sql::target::Marking) -> Self {
+        if marking.column().is_some() { Self::Update } else { Self::Delete }
+    }
+}
+
 /// Fails if such a statement would run a function of a role that lacks the current role's privileges.
 pub(crate) async fn require_trusted_code(
     admin: &Admin,
@@ -65,7 +72,7 @@ pub(crate) async fn require_trusted_code(
 
 /// Lists the ways in which other roles could run code as the current role or as the installer.
 pub async fn untrusted_code(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
-    let access = if target.published_at().is_some() { Access::Update } else { Access::Select };
+    let access = target.marking().map_or(Access::Select, Access::of);
     let mut problems = Vec::from_iter(untrusted_schema(admin).await?);
     for table in target.tables() {
         match require_trusted_code(admin, table, access).await {

@@ -11,6 +11,7 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::full_xid;
+use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::target::RelayTarget;
@@ -68,16 +69,16 @@ pub(crate) struct Passed {
 ///
 /// Fails if the slot is missing, lost or replaced, because its position then proves nothing.
 pub async fn delivered_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-    passed_xid(admin, target, false, CATCH_UP_TIMEOUT).await
+    passed_xid(admin, target, preflight::inspect(admin, target).await?, false, CATCH_UP_TIMEOUT).await
 }
 
 async fn passed_xid(
     admin: &Admin,
     target: &RelayTarget,
+    inspection: Inspection,
     is_for_own_slot: bool,
     limit: Duration,
 ) -> Result<DeliveredXid, Error> {
-    let inspection = preflight::inspect(admin, target).await?;
     inspection.check(target)?;
     inspection.check_backfill_done(target)?;
     if !inspection.has_coverage {
@@ -114,9 +115,42 @@ async fn passed_xid(
 }
 
 /// Like [`delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
-/// captured, but they are not published yet.
+/// captured, but they are not published yet. During a backfill, the relay has passed no row.
 pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
-    wait_for_poller(admin, target, delivered_xid(admin, target).await?, CATCH_UP_TIMEOUT).await
+    published_within(admin, target, CATCH_UP_TIMEOUT).await
+}
+
+/// Like [`published_xid`], for a relay that has stopped and therefore cannot catch up. `earlier` is a result from its last
+/// session. Under traffic, the relay has passed that point but not the present.
+pub(super) async fn published_xid_after_stop(
+    admin: &Admin,
+    target: &RelayTarget,
+    earlier: Option<DeliveredXid>,
+) -> Result<DeliveredXid, Error> {
+    let now = published_within(admin, target, Duration::ZERO).await?;
+    // With the WAL, the stop has stored a checkpoint, which counts if it is later than the point.
+    let polls = preflight::source(admin, target.slot()).await? == Source::Polling;
+    Ok(earlier.filter(|earlier| !polls || earlier.xid > now.xid).unwrap_or(now))
+}
+
+async fn published_within(
+    admin: &Admin,
+    target: &RelayTarget,
+    limit: Duration,
+) -> Result<DeliveredXid, Error> {
+    let inspection = preflight::inspect(admin, target).await?;
+    if inspection.check_backfill_done(target).is_err() {
+        inspection.check(target)?;
+        let has_coverage = inspection.has_coverage;
+        return Ok(DeliveredXid {
+            xid: 0,
+            lsn: Lsn(0),
+            has_coverage,
+            is_for_marking: true,
+            is_for_own_slot: false,
+        });
+    }
+    wait_for_poller(admin, target, passed_xid(admin, target, inspection, false, limit).await?, limit).await
 }
 
 /// Returns the limits at [`published_xid`], but considers only the target's relay, which need not be running. The function
@@ -129,8 +163,10 @@ pub(crate) async fn own_limits(
     waits: bool,
 ) -> Result<Result<Limits, FatalProblem>, Error> {
     let limit = if waits { CATCH_UP_TIMEOUT } else { Duration::ZERO };
-    let point =
-        async { wait_for_poller(admin, target, passed_xid(admin, target, true, limit).await?, limit).await };
+    let point = async {
+        let inspection = preflight::inspect(admin, target).await?;
+        wait_for_poller(admin, target, passed_xid(admin, target, inspection, true, limit).await?, limit).await
+    };
     match point.await {
         Err(Error::Stop(problem)) if problem.reason != Reason::Rights => Ok(Err(*problem)),
         point => Limits::read(admin, target, point?).await.map(Ok),
@@ -167,7 +203,7 @@ async fn wait_for_poller(
 /// Reading this checks the coverage of all tables, so read it once and use it for each of them.
 #[derive(Debug)]
 pub struct Limits {
-    point: DeliveredXid,
+    pub(super) point: DeliveredXid,
     relations: BTreeMap<u32, Limit>,
 }
 

@@ -4,13 +4,12 @@
 //! back, and the coverage check relies on them. The relay's statement runs on no row, and a copy of one row in a temporary
 //! table shows what the triggers and constraints do. That row is taken whatever its age and whether or not it is delivered.
 
-use postrider_relay::EpochUnit;
 use tokio::time::timeout;
 use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
 use super::delivered::{Limits, quarantined_rows};
-use super::mark::{count_marks, update_statement};
+use super::mark::{action, count_marks, mark_statement};
 use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
 use super::outbox::{require_prunable_safely, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -19,10 +18,10 @@ use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
 use crate::preflight::untrusted_code::Access;
+use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::selection::PublishedColumn;
 use crate::sql::quote::quoted;
-use crate::sql::target::RelayTarget;
+use crate::sql::target::{Marking, RelayTarget};
 use crate::{preflight, source};
 
 /// Defines for the temporary table $3 the enabled row triggers of the table or partition $1 that have the event bit $2.
@@ -148,21 +147,14 @@ pub(crate) async fn prune(
     Ok(try_on_copy(admin, outbox, sample.as_ref(), change).await?.or(untried))
 }
 
-/// Tries to fill `outbox.published_at` in a row that lacks it.
-pub(crate) async fn mark(
-    admin: &Admin,
-    outbox: &Outbox,
-    setting: &str,
-    limits: &Limits,
-) -> Result<Untried, Error> {
-    const WHAT: &str = "fill outbox.published_at";
-    let column = PublishedColumn::find(outbox, setting)?;
-    preflight::require_trusted_code(admin, &outbox.name, Access::Update).await?;
-    let passed = limits.passed_rows(admin, outbox).await?.condition;
-    let update = update_statement(outbox, &column, &passed);
-    admin.rehearse(WHAT, admin.query(WHAT, Operation::Relay, &update, &["0", ""])).await?;
-    let search = Sample::find(admin, WHAT, outbox, &column.is_unmarked);
-    let sample = match admin.rehearse(WHAT, search).await {
+/// Tries to mark a row that is not marked.
+pub(crate) async fn mark(admin: &Admin, outbox: &Outbox, marking: &Marking) -> Result<Untried, Error> {
+    let (what, mark) = (action(marking), Mark::find(outbox, marking)?);
+    preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
+    let statement = mark_statement(outbox, &mark);
+    admin.rehearse(what, admin.query(what, Operation::Relay, &statement, &["0", "", ""])).await?;
+    let search = Sample::find(admin, what, outbox, &mark.is_unmarked);
+    let sample = match admin.rehearse(what, search).await {
         Err(error) if error.is_cancelled() => {
             return Ok(Some(format!(
                 "no unmarked row of {} was found within {STATEMENT_TIMEOUT}",
@@ -171,17 +163,15 @@ pub(crate) async fn mark(
         }
         sample => sample?,
     };
-    let parameters = [&outbox.oid.to_string(), EpochUnit::split(setting).0];
-    let is_constrained = admin.exists(WHAT, Operation::Relay, CONSTRAINTS, &parameters).await?;
-    let PublishedColumn { is_unmarked, assignment } = &column;
-    let statement = format!("update {} o set {assignment} returning not ({is_unmarked})", stand_in(outbox));
-    try_on_copy(
-        admin,
-        outbox,
-        sample.as_ref(),
-        Change { what: WHAT, event: ON_UPDATE, is_constrained, statement },
-    )
-    .await
+    let (event, is_constrained) = match marking.column() {
+        Some(column) => {
+            let parameters = [&outbox.oid.to_string(), column];
+            (ON_UPDATE, admin.exists(what, Operation::Relay, CONSTRAINTS, &parameters).await?)
+        }
+        None => (ON_DELETE, false),
+    };
+    let statement = mark.statement(&stand_in(outbox), "true");
+    try_on_copy(admin, outbox, sample.as_ref(), Change { what, event, is_constrained, statement }).await
 }
 
 /// The name of the temporary table.

@@ -11,6 +11,7 @@
 //! A polling relay copies the rows into `postrider.captured` instead, and delivers them like any other event.
 
 pub(crate) mod frames;
+pub(crate) mod mark;
 pub(crate) mod order;
 pub(crate) mod outbox_table;
 mod reader;

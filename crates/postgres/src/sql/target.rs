@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use postrider_relay::{Columns, Template};
+use postrider_relay::{Columns, EpochUnit, Template};
 
 use crate::sql::quote::{quoted, text_array};
 
@@ -18,14 +18,49 @@ pub struct RelayTarget {
     extra_routes: bool,
     uuids: Option<Uuids>,
     layout: Option<String>,
-    filters: Vec<String>,
+    /// Each column that a row filter reads, with the filter's text if that is known.
+    filters: Vec<(String, Option<String>)>,
     payload: String,
     mapping: Box<Columns>,
     id_column: String,
     due: Box<str>,
-    published_at: Option<Box<str>>,
+    marking: Option<Box<Marking>>,
     archive: Option<Box<TableName>>,
     message_ids: Vec<Template>,
+}
+
+/// How an application's own poller recorded that it had sent a row. The relay continues to do the same.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Marking {
+    /// It filled a timestamp or a boolean. The text is the column with its unit, as in `outbox.published_at`.
+    Fill(String),
+    /// It changed a status column.
+    Status {
+        /// The column's name.
+        column: String,
+        /// The value of a row that is sent.
+        published: String,
+        /// The values of the rows that still have to be sent. `None` is NULL.
+        unpublished: Vec<Option<String>>,
+    },
+    /// It deleted the row.
+    Delete,
+}
+
+impl Marking {
+    /// The column that is written, if any.
+    pub fn column(&self) -> Option<&str> {
+        match self {
+            Self::Fill(setting) => Some(EpochUnit::split(setting).0),
+            Self::Status { column, .. } => Some(column),
+            Self::Delete => None,
+        }
+    }
+
+    /// The configuration key that turns the marking on.
+    pub fn key(&self) -> &'static str {
+        if *self == Self::Delete { "outbox.delete_published" } else { "outbox.published_at" }
+    }
 }
 
 /// The requirement that message ids are UUIDs.
@@ -80,7 +115,7 @@ impl RelayTarget {
             mapping: Box::default(),
             id_column: String::new(),
             due: Box::default(),
-            published_at: None,
+            marking: None,
             archive: None,
             message_ids: Vec::new(),
         })
@@ -134,7 +169,23 @@ impl RelayTarget {
     /// Names the columns that row filters read.
     #[must_use]
     pub fn with_filters<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
-        RelayTarget { filters: columns.into_iter().map(str::to_owned).collect(), ..self }
+        RelayTarget { filters: columns.into_iter().map(|column| (column.to_owned(), None)).collect(), ..self }
+    }
+
+    /// Like [`Self::with_filters`], with the text of each filter.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_filter_values<'a>(
+        self,
+        filters: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> RelayTarget {
+        let filters = filters.into_iter().map(|(column, text)| (column.to_owned(), Some(text.to_owned())));
+        RelayTarget { filters: filters.collect(), ..self }
+    }
+
+    /// The column and the text of each row filter.
+    pub(crate) fn filter_values(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.filters.iter().filter_map(|(column, text)| Some((column.as_str(), text.as_deref()?)))
     }
 
     /// Sets the column mapping, by which `prune` finds the rows of quarantined events.
@@ -186,11 +237,18 @@ impl RelayTarget {
     /// Names the column that marks published rows. A backfill skips those rows.
     #[must_use]
     pub fn with_published_at(self, setting: Option<&str>) -> RelayTarget {
-        RelayTarget { published_at: setting.map(Box::from), ..self }
+        self.with_marking(setting.map(|setting| Marking::Fill(setting.to_owned())))
     }
 
-    pub(crate) fn published_at(&self) -> Option<&str> {
-        self.published_at.as_deref()
+    /// Says how published rows are marked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_marking(self, marking: Option<Marking>) -> RelayTarget {
+        RelayTarget { marking: marking.map(Box::new), ..self }
+    }
+
+    pub(crate) fn marking(&self) -> Option<&Marking> {
+        self.marking.as_deref()
     }
 
     /// Names a table to which pruning moves rows instead of deleting them.
@@ -231,7 +289,7 @@ impl RelayTarget {
     /// Whether adding a missing column is a useful fix. It is not if a framework owns the table or a filter
     /// reads the column, because it would only hold NULL.
     pub(crate) fn may_add(&self, column: &str) -> bool {
-        let reads_column = |filter: &String| {
+        let reads_column = |(filter, _): &(String, _)| {
             // A filter may read a JSON path inside the column.
             filter.strip_prefix(column).is_some_and(|rest| rest.is_empty() || rest.starts_with("->"))
         };

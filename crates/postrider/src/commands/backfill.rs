@@ -61,15 +61,15 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
     }
     if let Some(now) = preflight::inspect(admin, target).await?.backfill().filter(|now| !now.is_all()) {
         let advice = "run the same command again to send the rest";
-        return Ok(failure(&format!("{} of {rows} existing rows are sent; {advice}", now.sent)));
+        return Ok(failure(&format!("{} of {rows} existing rows are left; {advice}", now.rows - now.sent)));
     }
     source::finish_backfill(admin, target).await?;
-    report_rows(admin, target, rows, filtered(&health_state)).await?;
+    report_rows(admin, target, rows, Tally::of(&health_state)).await?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints what has become of the rows of a finished backfill.
-async fn report_rows(admin: &Admin, target: &RelayTarget, rows: u64, filtered: u64) -> anyhow::Result<()> {
+async fn report_rows(admin: &Admin, target: &RelayTarget, rows: u64, tally: Tally) -> anyhow::Result<()> {
     let stored = stored_backfill_rows(admin, target.slot()).await?;
     let count = |state: RowState| stored.get(state.as_str()).copied().unwrap_or_default();
     let quarantined = count(RowState::Parked) + count(RowState::Released);
@@ -79,7 +79,8 @@ async fn report_rows(admin: &Admin, target: &RelayTarget, rows: u64, filtered: u
         (count(RowState::Scheduled), "scheduled"),
         (count(RowState::Cancelled), "cancelled"),
         (count(RowState::Discarded), "discarded"),
-        (filtered, "skipped by outbox.only"),
+        (tally.filtered, "skipped by outbox.only"),
+        (tally.unrouted, "dropped because no queue is bound"),
     ];
     let sent = rows.saturating_sub(unsent.iter().map(|(rows, _)| rows).sum());
     report::add("sent", sent);
@@ -154,19 +155,24 @@ async fn run_source(
     }
 }
 
-/// The number of rows that this process has quarantined.
-fn quarantined(health_state: &HealthState) -> u64 {
-    health_state.read().relay.as_ref().map_or(0, |relay| relay.counters.quarantined.values().sum())
+/// What this process has done with the rows so far.
+#[derive(Clone, Copy, Default)]
+struct Tally {
+    sent: u64,
+    quarantined: u64,
+    filtered: u64,
+    unrouted: u64,
 }
 
-/// The number of rows that this process has skipped because of `outbox.only`.
-fn filtered(health_state: &HealthState) -> u64 {
-    let state = health_state.read();
-    state
-        .relay
-        .as_ref()
-        .and_then(|relay| relay.counters.ignored.get(Ignored::Filtered.as_str()).copied())
-        .unwrap_or(0)
+impl Tally {
+    fn of(health_state: &HealthState) -> Self {
+        health_state.read().relay.as_ref().map_or_else(Self::default, |relay| Self {
+            sent: relay.counters.published,
+            quarantined: relay.counters.quarantined.values().sum(),
+            filtered: relay.counters.ignored.get(Ignored::Filtered.as_str()).copied().unwrap_or(0),
+            unrouted: relay.counters.unrouted,
+        })
+    }
 }
 
 /// How often the progress bar is updated.
@@ -176,11 +182,8 @@ async fn show_progress(health_state: &HealthState, rows: u64) -> Infallible {
     let mut progress = Progress::begin("existing rows sent", rows);
     loop {
         tokio::time::sleep(PROGRESS_EVERY).await;
-        let delivered = health_state
-            .read()
-            .relay
-            .as_ref()
-            .map_or(0, |relay| relay.counters.published + relay.counters.unrouted);
-        progress.set_done((delivered + quarantined(health_state)).min(rows));
+        let Tally { sent, quarantined, filtered, unrouted } = Tally::of(health_state);
+        let total = rows.saturating_sub(quarantined + filtered + unrouted);
+        progress.set_done_and_total(sent.min(total), total);
     }
 }

@@ -1,6 +1,7 @@
 //! Checks that the types of a table's columns suit their roles, so that a mistake is found before an event fails.
 
 use postrider_postgres::TypeClass::{Bool, Bytes, Decimal, Integer, Json, Text, Time};
+use postrider_postgres::internal::Marking;
 use postrider_postgres::{TableName, TableSample, TypeClass};
 use postrider_relay::{EpochUnit, Role};
 
@@ -28,9 +29,13 @@ pub(super) fn expected(role: Role) -> Option<(&'static [TypeClass], &'static str
 /// Checks the columns that exist. Missing columns are reported by the startup checks.
 pub(super) fn check(outbox: &Outbox, name: &TableName, table: &TableSample) -> Vec<Mismatch> {
     let roles = Role::ALL.map(|role| (role.as_str(), outbox.names.get(role).as_str(), expected(role)));
-    let marker = outbox
-        .published_at()
-        .map(|setting| ("published_at", setting, Some((&[Time, Bool][..], "a timestamp or a boolean"))));
+    let marking = outbox.marking();
+    let marker = match &marking {
+        Some(Marking::Fill(setting)) => {
+            Some(("published_at", setting.as_str(), Some((&[Time, Bool][..], "a timestamp or a boolean"))))
+        }
+        _ => None,
+    };
     let mut mismatches = Vec::new();
     for (key, setting, plain) in roles.into_iter().chain(marker) {
         let (alternatives, unit) = EpochUnit::split(setting);
@@ -44,7 +49,10 @@ pub(super) fn check(outbox: &Outbox, name: &TableName, table: &TableSample) -> V
             if classes.contains(&column.class) {
                 continue;
             }
-            let fix = if classes.contains(&Time) && column.class.is_number() {
+            let fix = if key == "published_at" && super::status_column::is_status(column) {
+                let keys = "outbox.published_value and outbox.unpublished_values";
+                format!("set {keys} as postrider config --from-table proposes them")
+            } else if classes.contains(&Time) && column.class.is_number() {
                 format!("set outbox.{key} = \"{path}::epoch_ms\" (or ::epoch_s, ::epoch_us, ::epoch_ns)")
             } else {
                 format!("set outbox.{key} to another column, or to \"\" if there is none")

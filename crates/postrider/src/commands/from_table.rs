@@ -5,14 +5,14 @@ mod guess;
 use std::process::ExitCode;
 
 use postrider_postgres::internal::{operator, preflight};
-use postrider_postgres::{TableName, TableSample};
-use postrider_relay::MappingSettings;
+use postrider_postgres::{Admin, TableName, TableSample};
+use postrider_relay::{MappingSettings, Template};
 
-use super::{connect, exit_code};
+use super::{connect, exit_code, status_column};
 use crate::config::{Config, OUTBOX_PRESETS, Sources, build};
 use crate::output::table::escape;
 use crate::output::{notice, print, print_json};
-use guess::Proposal;
+use guess::{Proposal, Status};
 
 /// The rows from which the unit of a numeric time and the format of a text payload are inferred.
 const SAMPLE_ROWS: u32 = 20;
@@ -38,7 +38,8 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
         if let Err(error) = operator::read_recent_rows(&admin, &mut table, SAMPLE_ROWS).await {
             notice(&format!("using only column names and types: {error}"));
         }
-        proposal.guess(name, &table);
+        let status = read_status(&admin, &table).await;
+        proposal.guess(name, &table, status.as_ref());
     }
     let text = format!("[outbox]\n{}\n", proposal.lines.join("\n"));
     if json {
@@ -47,6 +48,7 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
         print_json(&document)?;
     } else {
         print(&format!("# Review the guesses, then check the result with `postrider preview`.\n\n{text}"))?;
+        print(&destination_hint(config))?;
     }
     for warning in
         preflight::check_time_column(&admin, std::slice::from_ref(name), &proposal.time_column).await?
@@ -57,6 +59,26 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
         notice(&format!("decision needed: {}", escape(decision)));
     }
     Ok(exit_code(proposal.decisions.is_empty()))
+}
+
+/// Reads the values of the column that looks like a poller's status. Without the privilege to count them, only the declared
+/// values are known.
+async fn read_status(admin: &Admin, table: &TableSample) -> Option<Status> {
+    let column = table.columns.iter().find(|column| status_column::is_status(column))?.name.clone();
+    let counts = operator::count_values(admin, table, &column).await.unwrap_or_default();
+    let declared = operator::declared_values(admin, table, &column).await.unwrap_or_default();
+    Some(Status { column, counts, declared })
+}
+
+/// The table does not show where its events belong, and the default destination is rarely what existing consumers expect.
+fn destination_hint(config: &Config) -> String {
+    let quoted = |template: &Template| toml::Value::from(template.to_string());
+    format!(
+        "\n# Name the exchange and the routing key to which your consumers' queues are bound:\n\
+         # [rabbitmq]\n# exchange = {}\n# routing_key = {}\n",
+        quoted(&config.rabbitmq.exchange),
+        quoted(&config.rabbitmq.routing_key)
+    )
 }
 
 /// Returns the first preset whose required columns all exist, and its mapping.

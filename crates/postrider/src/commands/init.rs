@@ -2,13 +2,14 @@
 
 mod handover;
 mod summary;
+mod takeover;
 
 use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::internal::preflight::Intent;
-use postrider_postgres::internal::{Skipped, preflight, setup, source};
-use postrider_postgres::{Admin, Backfill, BackfillProgress, Planned, RelayTarget, Source};
+use postrider_postgres::internal::{Skipped, preflight, prune, setup, source};
+use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Source};
 
 use self::handover::{Handover, is_gap_of_added_table};
 use self::summary::{Summary, print_main_objects, table_list};
@@ -38,9 +39,13 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     report::add("source", source);
     check_subscribers(init, &admin, Some((&target, source))).await?;
+    let starts_over = Box::pin(takeover::prepare(config, init, &admin, &target, &rows)).await?;
+    // The WAL is the recorded source of a relay that does not exist.
+    let recorded = if starts_over { Source::Wal } else { recorded };
     let is_new =
         !preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_some());
-    let switches = source != recorded && preflight::inspect(&admin, &target).await?.record.is_some();
+    let switches =
+        !starts_over && source != recorded && preflight::inspect(&admin, &target).await?.record.is_some();
     let backfill = publishes.then_some(&rows);
     if init.dry_run {
         if switches {
@@ -48,12 +53,9 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
                 "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
             )?;
         } else {
-            dry_run(&admin, &target, init, source, backfill).await?;
+            dry_run(&admin, &target, init, source, backfill, starts_over).await?;
         }
         return Ok(ExitCode::SUCCESS);
-    }
-    if init.existing.is_none() && config.outbox.published_at().is_some() {
-        require_backfill_decision(&admin, &target, &rows).await?;
     }
     if publishes {
         // Validate the broker settings before creating anything.
@@ -85,8 +87,11 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
         Source::Wal => setup::init_with_backfill(&admin, &target, options, backfill, on_progress).await?,
     }
     summary.print_schema();
-    if is_new && !publishes {
-        Skipped::Existing.record(&admin, target.slot()).await?;
+    match (init.existing, is_new) {
+        (None, true) => Skipped::Undecided.record(&admin, target.slot()).await?,
+        (Some(cli::Existing::Skip), true) => Skipped::Existing.record(&admin, target.slot()).await?,
+        (Some(cli::Existing::Skip), false) => prune::give_up_older_rows(&admin, target.slot()).await?,
+        _ => {}
     }
     // A plain init of a second relay must not remove the comment of one that polls the same table.
     if init.source == Some(cli::Source::Wal) {
@@ -229,15 +234,17 @@ async fn handle_existing_rows(
             return Ok(ExitCode::FAILURE);
         }
     } else if inspection.backfill().is_none() {
-        bail!(
-            "determine which rows are older than {}: it was created without --existing publish; \
-             use postrider replay to publish rows from the outbox",
-            inspection.source_name(&target)
-        );
+        return Err(takeover::too_late(admin, &target, &inspection).await?.into());
     } else if backfill::send(config, admin, &target).await? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
+    let is_prepared = init.existing.is_none()
+        && config.outbox.marking().is_some()
+        && setup::takeover::is_unused(admin, &target, &inspection).await?;
     match inspection.check_columns(&target) {
+        Ok(()) if is_prepared => {
+            print("next: stop your poller, and run postrider init --existing publish\n")?;
+        }
         Ok(()) => print("next: postrider run\n")?,
         // The slot is already retaining WAL, so report this now.
         Err(problem) => print_stderr(&format!("fix this before postrider run: {problem}")),
@@ -251,6 +258,7 @@ async fn dry_run(
     init: &Init,
     source: Source,
     backfill: Option<&Backfill>,
+    starts_over: bool,
 ) -> anyhow::Result<()> {
     print_plan(&match source {
         Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
@@ -262,28 +270,14 @@ async fn dry_run(
     if let Some(backfill) = backfill {
         let count = source::count_backfill(admin, target, backfill).await?;
         let rows = count.rows - count.sent;
-        let exception =
-            if source == Source::Wal { "the slot already exists" } else { "the relay already polls" };
-        print(&format!("-- existing rows: {rows} would be sent first, unless {exception}\n"))?;
+        let condition = match source {
+            _ if starts_over => "after the unused relay is removed and set up again",
+            Source::Wal => "unless the slot already exists",
+            Source::Polling => "unless the relay already polls",
+        };
+        print(&format!("-- existing rows: {rows} would be sent first, {condition}\n"))?;
     }
     Ok(())
-}
-
-/// Rows older than a new slot would be marked as published without being sent, so skipping them must be explicit.
-async fn require_backfill_decision(
-    admin: &Admin,
-    target: &RelayTarget,
-    rows: &Backfill,
-) -> anyhow::Result<()> {
-    if preflight::inspect(admin, target).await?.record.is_some() {
-        return Ok(());
-    }
-    let BackfillProgress { rows, sent } = source::count_backfill(admin, target, rows).await?;
-    bail!(
-        "decide about the rows in which outbox.published_at is not set (currently {}): use --existing publish to \
-         send them, or --existing skip to mark them without sending",
-        rows - sent
-    )
 }
 
 /// Prints the plan as a script that an administrator can review and run with psql.

@@ -13,7 +13,7 @@ use postrider_relay::{
 };
 use serde::Serialize;
 
-use super::{column_types, connect, exit_code};
+use super::{column_types, connect, exit_code, row_selection};
 use crate::cli::Preview;
 use crate::config::{Config, build};
 use crate::output::payload::Payload;
@@ -37,7 +37,7 @@ struct Entry {
     payload: Option<Payload>,
 }
 
-/// Exits with 1 if a row would be quarantined or a column is missing or unsuitable.
+/// Exits with 1 if a row would be quarantined, a column is missing or unsuitable, or the settings leave out unsent rows.
 pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<ExitCode> {
     let admin = connect(config).await?;
     let target = build::target(config)?;
@@ -60,6 +60,11 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
             .err()
             .map(|problem| problem.to_string()),
     );
+    problems.extend(row_selection::check_types(&admin, &target).await.err().map(|error| error.to_string()));
+    let (serious, minor): (Vec<_>, Vec<_>) = row_selection::doubts(&admin, &config.outbox, true)
+        .await
+        .into_iter()
+        .partition(|doubt| doubt.is_serious);
     if args.output.json {
         print_json(&entries)?;
     } else {
@@ -68,7 +73,11 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
     for problem in &problems {
         notice(problem);
     }
-    let is_clean = problems.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
+    for doubt in serious.iter().chain(&minor) {
+        notice(&doubt.to_string());
+    }
+    let is_clean =
+        problems.is_empty() && serious.is_empty() && entries.iter().all(|entry| entry.reason.is_none());
     Ok(exit_code(is_clean))
 }
 

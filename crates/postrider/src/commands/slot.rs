@@ -158,7 +158,7 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_none());
     let created = setup::slot_create(&admin, &target, options, on_progress).await?;
     if is_new {
-        Skipped::Existing.record(&admin, name).await?;
+        Skipped::Undecided.record(&admin, name).await?;
     }
     if json {
         return print_json(&CreateJson { slot: name, created });

@@ -3,6 +3,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use postrider_postgres::internal::Marking;
 use postrider_postgres::internal::preflight::tables::{Listed, Route};
 use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
@@ -26,11 +27,11 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let postgres = &config.postgres;
     let target = RelayTarget::new(&postgres.slot, &postgres.publication, config.outbox.table.clone())
         .map_err(|e| ConfigError(e.to_string()))?;
-    let published_at = config.outbox.published_at();
-    let marker_column = published_at.map(|setting| relay::EpochUnit::split(setting).0);
+    let marking = config.outbox.marking();
+    let marker_column = marking.as_ref().and_then(Marking::column);
     let target = target.with_columns(mapping(config).required_columns().into_iter().chain(marker_column));
-    let target = target.with_published_at(published_at).with_archive(config.prune.archive_table.clone());
-    let target = target.with_uuids(uuids(config)).with_filters(config.outbox.filtered());
+    let target = target.with_marking(marking).with_archive(config.prune.archive_table.clone());
+    let target = target.with_uuids(uuids(config)).with_filter_values(config.outbox.filters());
     let target = target
         .with_layout(config.outbox.layout.clone())
         .with_mapping(config.outbox.columns())

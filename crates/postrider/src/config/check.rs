@@ -1,6 +1,7 @@
 //! Validation rules that involve more than one key.
 
 mod mapping;
+mod marking;
 
 use anyhow::{Result, ensure};
 
@@ -49,6 +50,7 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
         "use an outbox table as prune.archive_table: archived rows would be published again"
     );
     mapping::check(config, values)?;
+    marking::check(outbox)?;
     ensure!(
         retry.first <= retry.max,
         "use retry.first_ms = {} with retry.max_ms = {}: the first delay exceeds the maximum",

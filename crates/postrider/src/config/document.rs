@@ -73,7 +73,13 @@ pub(super) fn to_config(values: &Values) -> Config {
             section.insert(key.name.to_owned(), value.clone());
         }
     }
+    // The state machine's type for this key cannot get another variant.
+    let drops_unrouted = values["quarantine.unrouted"].0.as_str() == Some("drop");
+    if drops_unrouted {
+        sections.entry("quarantine").or_default().insert("unrouted".to_owned(), "accept".into());
+    }
     let mut config = Config::deserialize(Value::from(sections)).expect("every value was validated");
+    config.quarantine.drops_unrouted = drops_unrouted;
     config.outbox.normalize();
     if let (Value::String(id), Origin::Preset { name, .. }) = &values["message.id"] {
         config.message.uuid_preset = id.contains("|uuid").then_some(name);

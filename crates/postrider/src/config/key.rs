@@ -34,6 +34,8 @@ pub(crate) enum ValueType {
     Text { expected: &'static str, check: fn(&str) -> Result<(), String> },
     /// Like `Text`, but never quoted in an error, because it may contain a password.
     Url { expected: &'static str, check: fn(&str) -> Result<(), String> },
+    /// A value of a column, which is kept as text. In TOML, an integer or a boolean needs no quotes.
+    ColumnValue,
     /// An integer in an inclusive range.
     Integer { min: i64, max: i64 },
     /// A number in an inclusive range.
@@ -101,6 +103,7 @@ impl ValueType {
     pub(crate) fn expected(&self) -> String {
         match self {
             ValueType::Text { expected, .. } | ValueType::Url { expected, .. } => (*expected).to_owned(),
+            ValueType::ColumnValue => "a string or a whole number".to_owned(),
             ValueType::Integer { min, max } => format!("a whole number from {min} to {max}"),
             ValueType::Float { min, max } => format!("a number from {min:?} to {max:?}"),
             ValueType::Bool => "true or false".to_owned(),
@@ -112,12 +115,15 @@ impl ValueType {
     fn parse_text(&self, text: &str) -> Result<Value, String> {
         match self {
             // PostgreSQL text cannot contain NUL.
-            ValueType::Text { .. } | ValueType::Url { .. } if text.contains('\0') => {
+            ValueType::Text { .. } | ValueType::Url { .. } | ValueType::ColumnValue
+                if text.contains('\0') =>
+            {
                 Err("it contains a NUL character".to_owned())
             }
             ValueType::Text { check, .. } | ValueType::Url { check, .. } => {
                 check(text).map(|()| Value::String(text.to_owned()))
             }
+            ValueType::ColumnValue => Ok(Value::String(text.to_owned())),
             ValueType::Integer { min, max } => match text.trim().parse() {
                 Ok(number) if (*min..=*max).contains(&number) => Ok(Value::Integer(number)),
                 _ => Err(String::new()),
@@ -142,15 +148,16 @@ impl ValueType {
 
     fn parse_toml(&self, value: &DeValue<'_>) -> Result<Value, String> {
         match (self, value) {
-            (ValueType::Text { .. } | ValueType::Url { .. } | ValueType::OneOf(_), DeValue::String(text)) => {
-                self.parse_text(text)
-            }
-            (ValueType::Integer { .. } | ValueType::Float { .. }, DeValue::Integer(number))
-                if number.radix() == 10 =>
-            {
-                self.parse_text(number.as_str())
-            }
+            (
+                ValueType::Text { .. } | ValueType::Url { .. } | ValueType::OneOf(_) | ValueType::ColumnValue,
+                DeValue::String(text),
+            ) => self.parse_text(text),
+            (
+                ValueType::Integer { .. } | ValueType::Float { .. } | ValueType::ColumnValue,
+                DeValue::Integer(number),
+            ) if number.radix() == 10 => self.parse_text(number.as_str()),
             (ValueType::Float { .. }, DeValue::Float(number)) => self.parse_text(number.as_str()),
+            (ValueType::ColumnValue, DeValue::Boolean(yes)) => Ok(Value::String(yes.to_string())),
             (ValueType::Bool, DeValue::Boolean(yes)) => Ok(Value::Boolean(*yes)),
             _ => Err(String::new()),
         }

@@ -7,7 +7,7 @@ use postrider_relay::{Extra, HeaderTemplate, Role, Template};
 
 use super::key::DefaultValue::{self, Is, Unset};
 use super::key::Key;
-use super::key::ValueType::{self, Bool, Float, Integer, OneOf, Text, Url};
+use super::key::ValueType::{self, Bool, ColumnValue, Float, Integer, OneOf, Text, Url};
 use super::outbox::{ColumnDefault, TableRoute};
 use super::preset;
 use super::syntax::{
@@ -124,8 +124,8 @@ const OUTBOX_OPTIONS: &[Key] = &[
         "only",
         Text { expected: "COLUMN=TEXT, such as listener_id=postrider", check: row_filter },
         Is(""),
-        "Publish only rows with these values, such as `listener_id=postrider` or `live=true`. Other rows \
-         are ignored and counted.",
+        "Publish only rows with these values, such as `listener_id=postrider` or `live=true`. Several values of \
+         one column are alternatives, and `null` or nothing matches NULL. Other rows are ignored and counted.",
     ),
     key(
         "due",
@@ -138,8 +138,27 @@ const OUTBOX_OPTIONS: &[Key] = &[
         "published_at",
         COLUMN,
         Is(""),
-        "Timestamp or boolean column that the relay fills after delivery. A backfill skips the rows in which \
-         it is already set.",
+        "Timestamp, boolean or status column that the relay sets after delivery. A backfill skips the rows in \
+         which it is already set.",
+    ),
+    key(
+        "published_value",
+        ColumnValue,
+        Is(""),
+        "The value to write if `outbox.published_at` is a status column, such as `sent` or `2`.",
+    ),
+    list(
+        "unpublished_values",
+        ColumnValue,
+        Is(""),
+        "The values of that status column that still have to be sent, such as `new` and `claimed`. `null` stands for \
+         NULL.",
+    ),
+    key(
+        "delete_published",
+        Bool,
+        Is("false"),
+        "Delete each row after delivery, instead of setting `outbox.published_at`.",
     ),
     key(
         "message_prefix",
@@ -429,9 +448,10 @@ const QUARANTINE: &[Key] = &[
     ),
     key(
         "unrouted",
-        OneOf(&["key", "event", "accept"]),
+        OneOf(&["key", "event", "accept", "drop"]),
         Is("key"),
-        "Like `quarantine.scope`, for events that reach no queue. `accept` lets the broker drop them.",
+        "Like `quarantine.scope`, for events that reach no queue. `drop` counts and drops such an event at \
+         once, and `accept` does so after `retry.attempts`.",
     ),
     key(
         "burst_events",

@@ -63,10 +63,6 @@ impl Sources {
         for setting in &self.set {
             read_set(setting, &mut values)?;
         }
-        if let Some((Value::Array(filters), _)) = values.get("outbox.only") {
-            let problems = filters.iter().filter_map(Value::as_str).filter_map(variables::quoted_filter);
-            warnings.extend(problems.map(|problem| format!("outbox.only: {problem}")));
-        }
         apply_presets(&mut values);
         limit_extra_lanes(&mut values);
         let mut config = to_config(&values);

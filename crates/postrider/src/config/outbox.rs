@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use postrider_postgres::TableName;
+use postrider_postgres::internal::Marking;
 use postrider_relay::{Columns, EpochUnit, Extra, ExtraPlace, Role, Source, Template};
 use serde::Deserialize;
 
@@ -20,7 +21,10 @@ pub(crate) struct Outbox {
     pub(crate) extra: Vec<Extra>,
     pub(crate) only: Vec<String>,
     pub(crate) due: String,
-    published_at: String,
+    pub(super) published_at: String,
+    pub(super) published_value: String,
+    pub(super) unpublished_values: Vec<String>,
+    pub(super) delete_published: bool,
     pub(crate) message_prefix: String,
     /// The setting that selects a framework's table layout, such as `outbox.preset = cap`.
     #[serde(skip)]
@@ -76,8 +80,20 @@ impl Outbox {
         (!self.due.is_empty()).then(|| self.extra.len() + self.only.len())
     }
 
-    pub(crate) fn published_at(&self) -> Option<&str> {
-        Some(&*self.published_at).filter(|setting| !setting.is_empty())
+    /// Returns what the relay does to a row after delivery.
+    pub(crate) fn marking(&self) -> Option<Marking> {
+        if self.published_at.is_empty() {
+            return self.delete_published.then_some(Marking::Delete);
+        }
+        if self.published_value.is_empty() {
+            return Some(Marking::Fill(self.published_at.clone()));
+        }
+        let value = |text: &String| (!text.eq_ignore_ascii_case("null")).then(|| text.clone());
+        Some(Marking::Status {
+            column: self.published_at.clone(),
+            published: self.published_value.clone(),
+            unpublished: self.unpublished_values.iter().map(value).collect(),
+        })
     }
 
     /// Returns the names of the columns in `only`.
@@ -85,7 +101,8 @@ impl Outbox {
         self.filters().map(|(column, _)| column)
     }
 
-    fn filters(&self) -> impl Iterator<Item = (&str, &str)> {
+    /// Returns the column and the text of each item of `only`.
+    pub(crate) fn filters(&self) -> impl Iterator<Item = (&str, &str)> {
         self.only.iter().filter_map(|text| text.split_once('=')).map(|(column, text)| (column.trim(), text))
     }
 }

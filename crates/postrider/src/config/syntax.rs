@@ -47,7 +47,11 @@ pub(super) fn type_name(text: &str) -> Result<(), String> {
 }
 
 pub(super) fn row_filter(text: &str) -> Result<(), String> {
-    require(text.split_once('=').is_some_and(|(column, _)| !column.trim().is_empty()))
+    let column = text.split_once('=').map(|(column, _)| column.trim());
+    if column.map_or(text.contains(['<', '>']), |column| column.ends_with(['!', '<', '>'])) {
+        return Err("a filter can test only for equality, so write one for each value to publish".to_owned());
+    }
+    require(column.is_some_and(|column| !column.is_empty()))
 }
 
 /// Accepts a column name, optionally followed by a JSON path.

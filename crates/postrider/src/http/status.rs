@@ -147,7 +147,7 @@ pub(crate) struct Events {
     /// Quarantined, by reason.
     #[serde(default)]
     pub(crate) quarantined: BTreeMap<String, u64>,
-    /// Returned by the broker and accepted because of `quarantine.unrouted = accept`.
+    /// Returned by the broker and given up because `quarantine.unrouted` is `accept` or `drop`.
     #[serde(default)]
     pub(crate) unrouted: u64,
     /// Replication messages that were not events, by operation.

@@ -46,7 +46,7 @@ declare_metrics! {
     UNROUTED = counter(
         "postrider_events_unrouted_total",
         &[],
-        "Events that no queue was bound for, accepted by quarantine.unrouted = accept.",
+        "Events that no queue was bound for, given up by quarantine.unrouted = accept or drop.",
     );
     IGNORED = counter(
         "postrider_events_ignored_total",

@@ -107,6 +107,8 @@ impl<S: EventSource> MainLoop<S> {
         options.auto_retry = config.quarantine.auto_retry;
         options.extra_lanes = config.rabbitmq.extra_lanes;
         options.pipelining = true;
+        options.drop_unrouted = config.quarantine.drops_unrouted;
+        options.sent_rows = config.outbox.marking().is_some();
         options.tracing = traces.is_some();
         Ok(Self {
             relay: Relay::with_options(build::relay(config), &options),
@@ -199,6 +201,7 @@ impl<S: EventSource> MainLoop<S> {
                 _ => unreachable!("Clippy checks that every output is listed"),
             }
         }
+        self.maintenance.on_rows_sent(self.relay.take_sent_rows());
         if let Some(traces) = &mut self.traces {
             traces.export(self.relay.take_traced());
         }
@@ -396,7 +399,7 @@ impl<S: EventSource> MainLoop<S> {
             );
         }
         let limit = self.close_timeout() + drain_deadline.saturating_duration_since(Instant::now());
-        let last = snapshot.reported;
+        let (last, deadline) = (snapshot.reported, Instant::now() + limit);
         let traces = OptionFuture::from(self.traces.map(|traces| traces.close(limit)));
         let (stored, (), _) =
             tokio::join!(self.source.close(last, limit), self.publisher.close(limit), traces);
@@ -410,6 +413,7 @@ impl<S: EventSource> MainLoop<S> {
             }
             (None, _) => {}
         }
+        self.maintenance.finish(deadline.saturating_duration_since(Instant::now())).await;
         Exit::Drained { unacknowledged }
     }
 

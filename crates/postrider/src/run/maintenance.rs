@@ -1,8 +1,9 @@
-//! Background work that only the active relay does: pruning the outbox, filling `outbox.published_at`, counting
+//! Background work that only the active relay does: pruning the outbox, marking the published rows, counting
 //! the quarantine, and looking after scheduled events.
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
+mod filter_watch;
 mod monitor;
 mod outbox_pruner;
 mod published_marker;
@@ -14,14 +15,17 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
 use postrider_postgres::{RelayTarget, Server};
+use postrider_relay::internal::SentRow;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::health::HealthState;
+use filter_watch::FilterWatch;
 use monitor::Monitor;
 
 /// Runs the tasks while a session is open.
@@ -29,7 +33,10 @@ pub(super) struct Maintenance {
     pub(super) monitor: Monitor,
     /// Whether the warning about a due time without an offset has been logged.
     pub(super) warned_of_offset: bool,
+    pub(super) filter_watch: FilterWatch,
     context: Rc<Context>,
+    /// The server of the open session.
+    server: Option<Server>,
     running: Option<LocalBoxFuture<'static, ()>>,
 }
 
@@ -39,6 +46,7 @@ struct Context {
     target: RelayTarget,
     health_state: Arc<HealthState>,
     next_prune: Cell<Instant>,
+    marker: published_marker::Memory,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
 }
@@ -46,10 +54,14 @@ struct Context {
 impl Maintenance {
     pub(super) fn new(config: &Config, target: RelayTarget, health_state: Arc<HealthState>) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
-        let context = Context { config: config.clone(), target, health_state, next_prune, quarantine_total };
+        let (config, marker) = (config.clone(), published_marker::Memory::default());
+        let monitor = Monitor::new(&config);
+        let context = Context { config, target, health_state, next_prune, marker, quarantine_total };
         Self {
-            monitor: Monitor::new(config),
+            monitor,
             warned_of_offset: false,
+            filter_watch: FilterWatch::default(),
+            server: None,
             context: Rc::new(context),
             running: None,
         }
@@ -57,6 +69,8 @@ impl Maintenance {
 
     pub(super) fn on_session_start(&mut self, server: Server) {
         let context = Rc::clone(&self.context);
+        context.marker.clear();
+        self.server = Some(server.clone());
         self.running = Some(Box::pin(async move {
             let prune = outbox_pruner::run(&context, &server);
             let mark = published_marker::run(&context, &server);
@@ -66,8 +80,20 @@ impl Maintenance {
     }
 
     pub(super) fn on_session_end(&mut self) {
-        self.running = None;
+        (self.running, self.server) = (None, None);
         self.context.quarantine_total.send_replace(None);
+    }
+
+    pub(super) fn on_rows_sent(&self, rows: Vec<SentRow>) {
+        self.context.marker.add(rows);
+    }
+
+    /// Cancels the tasks, and writes the last marks of the open session within `limit`.
+    pub(super) async fn finish(mut self, limit: Duration) {
+        self.running = None;
+        if let Some(server) = &self.server {
+            published_marker::finish(&self.context, server, limit).await;
+        }
     }
 
     pub(super) fn set_quarantine_total(&self, events: u64) {

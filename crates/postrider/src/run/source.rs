@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::doctor;
 use postrider_postgres::internal::preflight::tables;
+use postrider_postgres::internal::setup::takeover;
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
@@ -156,6 +157,8 @@ pub(crate) enum NoSession {
 /// A missing column is fatal only at startup. Later, the events that need it are quarantined.
 async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<(), Error> {
     inspection.check_columns(target)?;
+    doctor::check_filter_values(admin, target).await?;
+    Box::pin(takeover::check_first_start(admin, target, inspection)).await?;
     for finding in doctor::check_message_ids(admin, target).await? {
         warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
     }

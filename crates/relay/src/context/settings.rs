@@ -62,6 +62,11 @@ pub struct Options {
     pub refuse_scheduled: bool,
     /// Treat replayed events like live ones. Their outcomes are not counted, and their replay cannot be cancelled.
     pub ignore_replay_ids: bool,
+    /// With [`Unrouted::Accept`], complete an unrouted event at once instead of retrying it first.
+    pub drop_unrouted: bool,
+    /// Collect the outbox rows whose events were sent. The caller must take them regularly.
+    #[doc(hidden)]
+    pub sent_rows: bool,
 }
 
 /// `quarantine.scope`.

@@ -106,12 +106,14 @@ impl Ignored {
 pub struct Mapper {
     pub(crate) mapping: Mapping,
     relations: Relations,
+    /// Whether to set [`EventRow::table`].
+    pub(crate) identifies_tables: bool,
 }
 
 impl Mapper {
     /// Creates a mapper that knows no relations yet. It refuses rows that are due later.
     pub fn new(settings: Settings) -> Mapper {
-        Mapper { mapping: Mapping::new(settings), relations: Relations::default() }
+        Mapper { mapping: Mapping::new(settings), relations: Relations::default(), identifies_tables: false }
     }
 
     /// Keeps each row's trace context with its message, even if the message format does not publish it.
@@ -177,7 +179,13 @@ impl Mapper {
                         return Ok(Item::Ignored(Ignored::Filtered));
                     }
                     let is_copy = self.mapping.is_backfill || self.relations.is_copy(relation);
-                    Item::Event(self.mapping.map_row(layout, &new, position, is_copy))
+                    let mut row = self.mapping.map_row(layout, &new, position, is_copy);
+                    if self.identifies_tables {
+                        let index =
+                            self.mapping.settings.tables.iter().position(|name| *name == layout.table);
+                        row.table = index.and_then(|index| u16::try_from(index).ok());
+                    }
+                    Item::Event(row)
                 }
                 Some(Relation::Command(layout)) => match layout.read(&new, position) {
                     Ok(OperatorRequest::Quarantine(command)) => Item::Command(command),

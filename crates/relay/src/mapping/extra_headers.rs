@@ -128,6 +128,17 @@ mod tests {
     }
 
     #[test]
+    fn filters_on_one_column_are_alternatives() {
+        for (x, expected) in [("new", true), ("claimed", true), ("sent", false)] {
+            let mut settings = settings(&["x", "x"]);
+            settings.only = vec![(0, "new".into()), (1, "claimed".into())];
+            let layout = layout(&settings, ColumnType::Text);
+            let row = ["E-1", "Order", "1", "placed", "{}", "", x].map(|text| Value::Text(text.as_bytes()));
+            assert_eq!(Mapping::new(settings).matches_filters(&layout, &row), expected, "{x}");
+        }
+    }
+
+    #[test]
     fn filters_match_equal_values_and_missing_columns() {
         let check = |column: &str, kind, x: &'static str, wanted: &str, expected: bool| {
             let mut settings = settings(&[column]);

@@ -197,23 +197,10 @@ impl<'a> Cell<'a> {
         self.name.is_empty() && self.value.is_none()
     }
 
-    /// Compares the value with an `outbox.only` filter. Booleans are compared by value, `char(n)` padding is
-    /// ignored, and NULL equals the empty string. A missing column always matches.
+    /// Compares the value with an `outbox.only` filter. A missing column always matches.
     pub(crate) fn matches_filter(self, wanted: &str) -> bool {
-        let actual = match self.text() {
-            _ if !self.is_present() => return true,
-            Ok(text) => text.unwrap_or_default(),
-            Err(_) => return false,
-        };
-        let as_bool = |word: &str| match word.to_ascii_lowercase().as_str() {
-            "t" | "true" => Some(true),
-            "f" | "false" => Some(false),
-            _ => None,
-        };
-        match self.kind {
-            ColumnType::Bool if !actual.is_empty() => as_bool(actual) == as_bool(wanted),
-            _ => actual.trim_end_matches(' ') == wanted.trim_end_matches(' '),
-        }
+        !self.is_present()
+            || self.text().is_ok_and(|actual| super::filter::matches(self.kind, actual, wanted))
     }
 
     /// Whether the table has the column, or it has a default.

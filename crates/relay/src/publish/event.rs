@@ -1,7 +1,7 @@
 //! An event that has been read but not yet delivered or quarantined.
 
 use crate::ack::PendingAck;
-use crate::context::{Context, Record};
+use crate::context::{Context, Record, Unrouted};
 use crate::mapping::{RouteResult, UnmappableRow};
 use crate::message::{AggregateHash, AggregateKey, Message, Reason, StoredMessage};
 use crate::outbox::{Erasures, EventIdentity};
@@ -53,6 +53,10 @@ pub(crate) struct OutstandingEvent {
     pub(crate) replay: Option<i64>,
     /// The event is replayed to another exchange, so its aggregate has no live events.
     pub(crate) is_redirected: bool,
+    /// The event belongs to a backfill, which all new events wait for. This is not set under `halt`.
+    pub(crate) is_backfill: bool,
+    /// See [`EventRow::table`](crate::mapping::EventRow::table).
+    pub(crate) table: Option<u16>,
     /// The event is being spilled because the broker rejects it or its route.
     pub(crate) was_rejected: bool,
     /// An operator has erased the event, so it must be neither sent nor stored.
@@ -141,6 +145,8 @@ impl OutstandingEvent {
             messages_delivered: 0,
             replay: None,
             is_redirected: false,
+            is_backfill: false,
+            table: None,
             was_rejected: false,
             is_erased: false,
             pace,
@@ -177,6 +183,17 @@ impl OutstandingEvent {
         is_selected
     }
 
+    /// Whether the event is quarantined the first time that its route fails for `reason`. A redirected replay and a backfill
+    /// are not retried, because an operator and the later events are waiting for their end.
+    pub(super) fn fails_at_once(&self, reason: Reason, unrouted: Unrouted) -> bool {
+        match reason {
+            Reason::ChannelClosed => self.is_redirected || self.is_backfill,
+            // `accept` does not keep the event, so it must give a queue the time to appear.
+            Reason::Unrouted => self.is_backfill && unrouted != Unrouted::Accept,
+            _ => false,
+        }
+    }
+
     pub(super) fn is_canary(&self) -> bool {
         matches!(self.target, AckTarget::Canary)
     }
@@ -199,6 +216,8 @@ impl OutstandingEvent {
             messages_delivered: self.messages_delivered.saturating_add(1),
             replay: self.replay,
             is_redirected: self.is_redirected,
+            is_backfill: self.is_backfill,
+            table: self.table,
             is_erased: self.is_erased,
             pace: if self.pace == Pace::Exempt { Pace::Exempt } else { Pace::Paced },
             ..next

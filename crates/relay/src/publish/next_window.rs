@@ -72,27 +72,33 @@ impl SendRules<'_> {
             return Decision::SendAlone;
         }
         // The route comes first, so that an event that has to wait never becomes the probe of its exchange.
-        let accepts_unrouted = self.cx.settings.unrouted == Unrouted::Accept;
+        let unrouted = self.cx.settings.unrouted;
+        let accepts_unrouted = unrouted == Unrouted::Accept;
         match self.routes.status(message, now) {
             // A probe may never be confirmed, so it must not delay other events.
             Some(RouteStatus::Probe) if !self.class.is_alone() => Decision::SendAlone,
             None if event.pace == Pace::Paced && self.pacing.is_paced(message) => Decision::RoutePaced,
             None | Some(RouteStatus::Probe) => self.check_exchange(message),
-            Some(_) if event.is_redirected && self.routes.has_just_refused(message, now) => {
-                Decision::RouteGivenUp(Reason::ChannelClosed)
+            Some(status) => {
+                let failure = self.routes.recent_failure(message, now);
+                if let Some(reason) = failure.filter(|reason| event.fails_at_once(*reason, unrouted)) {
+                    return Decision::RouteGivenUp(reason);
+                }
+                // A replayed event is only counted if it is returned, so it need not wait for a binding.
+                if event.replay.is_some() && self.routes.is_unrouted(message) {
+                    return self.check_exchange(message);
+                }
+                // A redirected replay, a backfill or a row from the table is parked even during a hold.
+                let may_park =
+                    !is_holding || event.is_redirected || event.is_backfill || event.retried_row().is_some();
+                match status {
+                    RouteStatus::GivenUp(Reason::Unrouted) if accepts_unrouted => {
+                        self.check_exchange(message)
+                    }
+                    RouteStatus::GivenUp(reason) if may_park => Decision::RouteGivenUp(reason),
+                    _ => Decision::RouteWaiting,
+                }
             }
-            // A replayed event is only counted if it is returned, so it need not wait for a binding.
-            Some(_) if event.replay.is_some() && self.routes.is_unrouted(message) => {
-                self.check_exchange(message)
-            }
-            Some(RouteStatus::GivenUp(Reason::Unrouted)) if accepts_unrouted => self.check_exchange(message),
-            // A redirected replay or a row from the table is parked even during a hold.
-            Some(RouteStatus::GivenUp(reason))
-                if !is_holding || event.is_redirected || event.retried_row().is_some() =>
-            {
-                Decision::RouteGivenUp(reason)
-            }
-            Some(RouteStatus::GivenUp(_) | RouteStatus::Wait) => Decision::RouteWaiting,
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::event::{AckTarget, OutstandingEvent};
-use crate::context::{Context, EventSummary, Outcome, OutcomeKind, StuckEvent, TracedEvent};
+use crate::context::{Context, EventSummary, Outcome, OutcomeKind, SentRow, StuckEvent, TracedEvent};
 use crate::message::{AGGREGATE_ID, AGGREGATE_TYPE, AggregateKey, HeaderValue, Reason, TRACEPARENT};
 
 /// Bounds the memory of a queued span. The W3C recommends propagating at least this much of a trace state.
@@ -14,14 +14,17 @@ impl Scheduler {
     /// For each event here that holds the slot back, the id of its outbox row, if that is known.
     pub(crate) fn unacknowledged_ids(&self) -> impl Iterator<Item = Option<&str>> {
         let events = self.windows.events().chain(self.aggregates.queued()).map(|(_, event)| event);
-        events.filter(|event| matches!(event.target, AckTarget::Slot(_))).map(|event| {
-            let [message_id, outbox_id] = event.identity(None).ids;
-            outbox_id.or(message_id)
-        })
+        events.filter(|event| matches!(event.target, AckTarget::Slot(_))).map(OutstandingEvent::row_id)
     }
 }
 
 impl OutstandingEvent {
+    /// The id of the event's outbox row, if that is known.
+    fn row_id(&self) -> Option<&str> {
+        let [message_id, outbox_id] = self.identity(None).ids;
+        outbox_id.or(message_id)
+    }
+
     /// Records an outcome for the observers that have asked for it.
     pub(crate) fn record(&self, cx: &mut Context, key: Option<&AggregateKey>, kind: OutcomeKind) {
         let is_final = match kind {
@@ -33,6 +36,10 @@ impl OutstandingEvent {
             cx.telemetry.stuck.remove(self.position);
             if let Some(traced) = &mut cx.telemetry.traced {
                 traced.extend(self.traced(key, kind));
+            }
+            if let (OutcomeKind::Delivered | OutcomeKind::Unrouted, Some(table)) = (kind, self.table) {
+                let row = self.row_id().map(|id| SentRow { position: self.position, table, id: id.into() });
+                cx.telemetry.sent_rows.extend(row);
             }
         }
         if cx.telemetry.wants_outcomes {

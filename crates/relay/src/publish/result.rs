@@ -147,8 +147,8 @@ impl Handler<'_> {
     fn on_failure(&mut self, id: AggregateId, mut event: OutstandingEvent, verdict: Verdict) {
         let next = match (verdict, self.end) {
             (Verdict::Nacked, _) => return self.on_nack(id, event),
-            (Verdict::Returned { .. }, _) if event.replay.is_some() => {
-                return self.on_unrouted_replay(id, event);
+            (Verdict::Returned { .. }, _) if event.replay.is_some() || self.drops_unrouted() => {
+                return self.drop_unrouted(id, event);
             }
             (Verdict::Returned { code }, _) => {
                 let cause = format!("returned with {code}: no queue is bound for its route");
@@ -211,14 +211,30 @@ impl Handler<'_> {
         Next::Alone
     }
 
-    /// A replay may select events that its exchange does not route. They say nothing about the live events.
-    fn on_unrouted_replay(&mut self, id: AggregateId, event: OutstandingEvent) {
-        self.scheduler.routes.cancel_probe(published(&event));
+    fn drops_unrouted(&self) -> bool {
+        self.cx.options.drop_unrouted && self.cx.settings.unrouted == Unrouted::Accept
+    }
+
+    /// Counts and completes a returned message for which no queue is expected. Its route is not marked as failing. A replay,
+    /// for example, may select events that its exchange does not route, which says nothing about the live events.
+    fn drop_unrouted(&mut self, id: AggregateId, event: OutstandingEvent) {
         self.stop_pacing(published(&event));
         self.exchange_exists(published(&event));
-        if let Some(replay) = event.replay.filter(|_| event.messages_delivered == 0) {
+        let Some(replay) = event.replay else {
+            // The broker has answered, so an earlier failure of the route has ended.
+            self.scheduler.aggregates.resume_all(self.scheduler.routes.confirmed(published(&event)));
+            return self.accept_unrouted(id, event);
+        };
+        self.scheduler.routes.cancel_probe(published(&event));
+        if event.messages_delivered == 0 {
             self.cx.replays.count_unrouted(replay);
         }
+        self.finish_message(id, event);
+    }
+
+    fn accept_unrouted(&mut self, id: AggregateId, event: OutstandingEvent) {
+        self.cx.telemetry.counters.unrouted += 1;
+        event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Unrouted);
         self.finish_message(id, event);
     }
 
@@ -261,9 +277,8 @@ impl Handler<'_> {
         let update = routes.failed(message, reason, due, give_up);
         self.scheduler.aggregates.resume_all(update.woken);
         self.stop_pacing(message);
-        // An operator waits for a redirected replay, which holds the slot back. It is not retried if its destination
-        // is missing or forbidden. The route is not given up for that, so live events on it keep their attempts.
-        let is_refused = event.is_redirected && reason == Reason::ChannelClosed;
+        // The route is not given up for an event that fails at once, so live events on it keep their attempts.
+        let is_refused = event.fails_at_once(reason, self.cx.settings.unrouted);
         if is_refused {
             self.scheduler.aggregates.resume_all(self.scheduler.routes.take_waiters(message));
         }
@@ -273,12 +288,10 @@ impl Handler<'_> {
             self.exchange_exists(message);
         }
         if update.changed {
-            self.notify_route(message, reason, give_up);
+            self.notify_route(message, reason, give_up || (is_refused && event.is_backfill));
         }
         if give_up && reason == Reason::Unrouted && self.cx.settings.unrouted == Unrouted::Accept {
-            self.cx.telemetry.counters.unrouted += 1;
-            event.record(self.cx, self.scheduler.aggregates.key(id), OutcomeKind::Unrouted);
-            return self.finish_message(id, event);
+            return self.accept_unrouted(id, event);
         }
         if give_up || is_refused {
             let detail = format!("{cause}: {}", message.describe_route());

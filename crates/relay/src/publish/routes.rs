@@ -141,9 +141,9 @@ impl Routes {
         self.route(message).is_some_and(|route| route.reason == Reason::Unrouted)
     }
 
-    /// Whether the broker has closed a channel because of the message's route, and no probe is due yet.
-    pub(super) fn has_just_refused(&self, message: &Message, now: Duration) -> bool {
-        self.route(message).is_some_and(|route| route.reason == Reason::ChannelClosed && now < route.due)
+    /// Why the message's route has failed, unless its next probe is due.
+    pub(super) fn recent_failure(&self, message: &Message, now: Duration) -> Option<Reason> {
+        self.route(message).filter(|route| now < route.due).map(|route| route.reason)
     }
 
     /// Removes and returns the aggregates that wait for the message's route.

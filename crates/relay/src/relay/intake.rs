@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Relay, Transaction};
 use crate::ack::ProtocolError;
-use crate::context::{Context, Notice, Now};
+use crate::context::{Context, Notice, Now, QuarantineScope};
 use crate::mapping::{EventRow, Ignored, Item, Mapped, UnmappableRow};
 use crate::message::{AggregateKey, Message, Parts, Reason};
 use crate::outbox::RelationName;
@@ -134,7 +134,7 @@ impl Relay {
     }
 
     fn read_event(&mut self, position: Position, row: EventRow) -> Result<(), ProtocolError> {
-        let Context { options, acks, telemetry, .. } = &mut self.cx;
+        let Context { settings, options, acks, telemetry, .. } = &mut self.cx;
         let (aggregate, first, more) = match row.result {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 if let Some(event_type) = row.unlisted_type {
@@ -156,6 +156,8 @@ impl Relay {
         // The time of the insert tells the versions of a reused id apart, even within a transaction or a backfill.
         let committed_us = row.inserted_us.unwrap_or(self.transaction.committed_us);
         let mut event = OutstandingEvent::new(position, first, more, target, committed_us);
+        event.table = row.table;
+        event.is_backfill = row.is_copy && row.replay.is_none() && settings.scope != QuarantineScope::Halt;
         if let Some(replay) = row.replay {
             event.replay = replay.id.filter(|_| !options.ignore_replay_ids);
             event.is_redirected = replay.is_redirected;

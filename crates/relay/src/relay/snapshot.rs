@@ -137,6 +137,12 @@ impl Relay {
         }
     }
 
+    /// Removes and returns the rows that [`Options::sent_rows`](crate::Options::sent_rows) has collected. They do not include
+    /// events that were read from the quarantine table.
+    pub fn take_sent_rows(&mut self) -> Vec<crate::context::SentRow> {
+        std::mem::take(&mut self.cx.telemetry.sent_rows)
+    }
+
     /// Removes and returns the outcomes that [`Options::tracing`](crate::Options::tracing) has collected.
     pub fn take_traced(&mut self) -> Vec<TracedEvent> {
         self.cx.telemetry.traced.as_mut().map(std::mem::take).unwrap_or_default()

@@ -45,6 +45,8 @@ impl World {
         options.extra_lanes = EXTRA_LANES;
         options.spill_bytes = [0, 10, 10_000, 10_000][random.usize(..4)] * ROW_BYTES;
         options.auto_retry = random.bool();
+        // It applies only with `Unrouted::Accept`.
+        options.drop_unrouted = seed.is_multiple_of(2);
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
         let operator = Operator::new(random.u32(..4) == 0);

@@ -297,7 +297,7 @@ impl Outbox {
     }
 
     /// The type of the id, if it has a column of its own.
-    pub(super) fn id_type(&self) -> Option<u32> {
+    pub(crate) fn id_type(&self) -> Option<u32> {
         self.mapped_column(Role::Id).map(|column| column.type_id)
     }
 

@@ -104,9 +104,11 @@ impl BackfillReader {
     pub fn report(&mut self, watermark: Watermark) {
         let Lsn(pages) = watermark.lsn();
         self.progress.pages.fetch_max(pages, Ordering::Relaxed);
-        if self.logged_at.elapsed() >= LOG_EVERY || self.is_sent() {
+        if self.logged_at.elapsed() >= LOG_EVERY && !self.is_sent() {
             self.logged_at = Instant::now();
-            tracing::info!("existing rows: {} of {} sent", self.progress.sent(), self.progress.rows);
+            // The reader does not know which of the other rows were sent, quarantined or filtered.
+            let Progress { rows, .. } = self.progress;
+            tracing::info!("existing rows: {} of {rows} remain", rows - self.progress.sent());
         }
     }
 

@@ -1,20 +1,21 @@
 //! Decides which tables a backfill reads and which of their rows it copies. It leaves out the rows that a lost slot is
-//! known to have delivered ([`DeliveredBefore`]), and those that are marked as sent ([`PublishedColumn`]).
+//! known to have delivered ([`DeliveredBefore`]), and those that are marked as sent ([`Mark`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use postrider_relay::{Columns, EpochUnit};
+use postrider_relay::Columns;
 
 use crate::connect::admin::Admin;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::Error;
 use crate::preflight;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::inspect::Inspection;
-use crate::source::backfill::outbox_table::{self, NUMBERS, Outbox, TIMES};
+use crate::source::backfill::mark::Mark;
+use crate::source::backfill::outbox_table::{self, Outbox};
 use crate::source::backfill::records::Records;
-use crate::sql::quote::{comma_list, double_quoted, literal};
+use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
 /// Selects the rows to backfill. The rows of the slot's open gaps are included, but never a row whose event is in the slot's
@@ -116,9 +117,9 @@ pub(crate) async fn select_rows(
     let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
     let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
     let mut unmarked = BTreeMap::new();
-    if let Some(setting) = target.published_at() {
+    if let Some(marking) = target.marking() {
         for outbox in &outboxes {
-            unmarked.insert(outbox.oid, PublishedColumn::find(outbox, setting)?.is_unmarked);
+            unmarked.insert(outbox.oid, Mark::find(outbox, marking)?.is_unmarked);
         }
     }
     let has_coverage = inspection.has_coverage;
@@ -196,39 +197,4 @@ impl DeliveredBefore {
 /// An SQL condition that holds if `xid` or a later transaction wrote the row `o`.
 fn since(xid: &str) -> String {
     format!("({} >= {}::numeric)", full_xid("o.xmin"), literal(xid))
-}
-
-const BOOLEAN: u32 = 16;
-
-/// SQL fragments for one table's `outbox.published_at`, in which an application's own poller recorded what it had sent.
-pub(crate) struct PublishedColumn {
-    /// A condition that holds if the row `o` is not marked.
-    pub(crate) is_unmarked: String,
-    /// The SET clause that marks a row.
-    pub(crate) assignment: String,
-}
-
-impl PublishedColumn {
-    pub(crate) fn find(outbox: &Outbox, setting: &str) -> Result<PublishedColumn, FatalProblem> {
-        let (name, unit) = EpochUnit::split(setting);
-        let type_id = outbox.find_column(name).map(|column| column.type_id);
-        let (test, value) = match (type_id, unit) {
-            (Some(BOOLEAN), None) => ("is not true", "true".to_owned()),
-            (Some(id), None) if TIMES.contains(&id) => ("is null", "now()".to_owned()),
-            (Some(id), Some(unit)) if NUMBERS.contains(&id) => {
-                ("is null", format!("floor(extract(epoch from now()) * {})", unit.per_second))
-            }
-            _ => {
-                let what = format!("the table {} has no suitable column {name:?}", outbox.name);
-                let why = "outbox.published_at must be a timestamp, a boolean, or a number with a unit such as \
-                    sent_at::epoch_ms";
-                return Err(FatalProblem::new(Reason::MissingColumn, what, why));
-            }
-        };
-        let column = double_quoted(name);
-        Ok(PublishedColumn {
-            is_unmarked: format!("o.{column} {test}"),
-            assignment: format!("{column} = {value}"),
-        })
-    }
 }

@@ -1,8 +1,8 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
-use postrider_postgres::internal::Feature;
 use postrider_postgres::internal::doctor::{check_feature, rehearse_feature};
-use postrider_postgres::internal::prune::check_partitions;
+use postrider_postgres::internal::prune::{check_older_rows, check_partitions};
+use postrider_postgres::internal::{Feature, Marking};
 use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_rabbitmq::internal::{missing_canary_permissions, refused_canary_queue};
 use postrider_rabbitmq::{Endpoint, Settings};
@@ -38,10 +38,15 @@ pub(super) async fn check_postgres(
         );
     }
     let retention = config.prune.older_than.map(|older_than| build::retention(config, older_than));
+    let marking = config.outbox.marking();
+    // The cause of an error is reported below.
+    for problem in check_older_rows(admin, target).await.unwrap_or_default() {
+        findings.push(Finding::postgres(Code::Feature, Level::Warning, problem.what, problem.why));
+    }
     for (key, feature) in [
         ("recover.auto", recovers.then_some(Feature::Recovery)),
         ("prune.older_than", retention.as_ref().map(Feature::Pruning)),
-        ("outbox.published_at", config.outbox.published_at().map(Feature::Marking)),
+        (marking.as_ref().map_or("", Marking::key), marking.as_ref().map(Feature::Marking)),
         ("canary.every_s", config.canary.every.map(|_| Feature::Canary)),
     ] {
         let Some(feature) = feature else { continue };

@@ -213,13 +213,14 @@ findings! {
     "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
     "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
-    "`recover.auto`, `prune.older_than`, `outbox.published_at` or `canary.every_s` is set but cannot work. \
-     As a warning: `outbox.only` disables `recover.auto`, or a trigger could not be tried."
+    "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
+     cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, unsent rows are older \
+     than the relay, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
-     quarantined."
-    "Name another column, or give a numeric time its unit."
+     quarantined, or a filter or a status has a value that its column cannot hold."
+    "Name another column or value, or give a numeric time its unit."
 59 MessageIdCollision "message_id_collision" "warning" [FindingCode::MessageIdCollision]
     "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
@@ -270,7 +271,7 @@ findings! {
     "The management API has no statistics for a queue, so its effective policy is unknown."
     "Review `rabbitmqctl list_policies`."
 75 Unbound "exchange_unbound" "warning"
-    "No queue is bound to the exchange."
+    "No queue is bound to the exchange, or to the route of a recent or unsent row."
     "Bind a queue."
 76 QueueDrops "queue_drops" "warning"
     "A queue drops confirmed messages through `expires`, or through `message-ttl` or `max-length` without a \

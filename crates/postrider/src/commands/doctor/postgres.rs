@@ -10,7 +10,7 @@ use super::finding::{Finding, Level};
 use super::list::Code;
 use super::routing::{self, Destinations};
 use super::versions;
-use crate::commands::{column_types, connect, remap, server};
+use crate::commands::{column_types, connect, remap, row_selection, server};
 use crate::config::{Config, build};
 use crate::metrics::Side;
 
@@ -87,6 +87,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
             Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
         }));
     }
+    findings.extend(row_selection_findings(&admin, &target, config).await);
     // The cause of an error has been reported above.
     let early = quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await;
     findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
@@ -113,6 +114,15 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         Err(error) => findings.push(from_error(error)),
     }
     findings
+}
+
+/// Reports filters and status values that leave out rows which are probably meant to be sent.
+async fn row_selection_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    if let Err(Error::Stop(problem)) = row_selection::check_types(admin, target).await {
+        return vec![error_finding(Code::ColumnType, problem.what, problem.why)];
+    }
+    let doubts = row_selection::doubts(admin, &config.outbox, false).await.into_iter();
+    doubts.map(|doubt| Finding::postgres(Code::Feature, Level::Warning, doubt.what, doubt.why)).collect()
 }
 
 fn warnings(code: Code, problems: Vec<FatalProblem>) -> impl Iterator<Item = Finding> {
@@ -150,11 +160,8 @@ async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
 
 /// Runs the relay's own statements and rolls them back.
 async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
-    let features = [
-        config.prune.older_than.is_some(),
-        config.outbox.published_at().is_some(),
-        config.canary.every.is_some(),
-    ];
+    let features =
+        [config.prune.older_than.is_some(), config.outbox.marking().is_some(), config.canary.every.is_some()];
     let workload = Workload {
         spills: config.limits.spill_bytes > 0,
         feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),

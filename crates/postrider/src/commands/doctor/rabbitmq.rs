@@ -53,7 +53,17 @@ pub(super) async fn check(config: &Config, usage: &Usage) -> Vec<Finding> {
         findings.push(Finding::broker(Code::BrokerUnreachable, Level::Error, what, "check rabbitmq.url"));
     }
     findings.extend(check_queues(config, &settings).await);
+    // An exchange without any queue is reported only once.
+    if findings.iter().all(|finding| finding.code != Some(Code::Unbound)) {
+        let unbound = routing::unbound_routes(config, &usage.destinations, unrouted_level(config));
+        findings.extend(timeout(CHECK_TIMEOUT, unbound).await.ok().flatten());
+    }
     findings
+}
+
+/// The level at which a missing queue is reported.
+fn unrouted_level(config: &Config) -> Level {
+    if config.quarantine.unrouted == Unrouted::Accept { Level::Note } else { Level::Warning }
 }
 
 /// The maximum number of `[[route]]` exchanges to check. Each needs a connection within [`CHECK_TIMEOUT`].
@@ -298,8 +308,7 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
             return vec![Finding::broker(Code::Configuration, Level::Warning, what, error)];
         }
     };
-    let unrouted = if config.quarantine.unrouted == Unrouted::Accept { Level::Note } else { Level::Warning };
-    let result = queues::check(&management, endpoint.vhost(), &settings.exchange, unrouted);
+    let result = queues::check(&management, endpoint.vhost(), &settings.exchange, unrouted_level(config));
     let result = timeout(CHECK_TIMEOUT, result).await;
     match result.unwrap_or_else(|_| Err(anyhow::anyhow!("get a response from {management} in time"))) {
         Ok(findings) if findings.iter().all(|finding| finding.level == Level::Note) => {

@@ -10,8 +10,10 @@ use postrider_rabbitmq::{Endpoint, Settings, WriteFound};
 use super::definitions::quoted;
 use super::finding::{Finding, Level};
 use super::list::Code;
-use crate::commands::preview;
+use crate::commands::{preview, route};
 use crate::config::Config;
+use crate::http_client::queue_finder::{Answers, QueueFinder};
+use crate::output::table::escape;
 
 /// The most exchanges to try. Each needs a connection.
 const EXCHANGES_MAX: usize = 10;
@@ -19,8 +21,8 @@ const EXCHANGES_MAX: usize = 10;
 /// The routing keys of each exchange.
 pub(super) type Destinations = BTreeMap<String, BTreeSet<String>>;
 
-/// Collects the destinations of the last rows of each outbox table that the role may read, and the configured one if it
-/// is the same for all events.
+/// Collects the destinations of the last rows and of the unsent rows of each outbox table that the role may read, and the
+/// configured one if it is the same for all events.
 pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &Config) -> Destinations {
     let mut pairs = Vec::new();
     if let Some((exchange, key)) =
@@ -33,6 +35,9 @@ pub(super) async fn destinations(admin: &Admin, target: &RelayTarget, config: &C
             && operator::read_last_rows(admin, &mut table).await.is_ok()
         {
             pairs.extend(preview::destinations(config, name, &table));
+            if operator::read_unsent_rows(admin, &mut table, target).await.is_ok() {
+                pairs.extend(preview::destinations(config, name, &table));
+            }
         }
     }
     let mut destinations = Destinations::new();
@@ -68,6 +73,29 @@ pub(super) async fn check(
         });
     }
     findings
+}
+
+/// Names the routes for which the management API shows no queue. Another check reports an API that cannot be used.
+pub(super) async fn unbound_routes(
+    config: &Config,
+    destinations: &Destinations,
+    level: Level,
+) -> Option<Finding> {
+    let (finder, mut answers, mut unbound) = (QueueFinder::new(config)?, Answers::new(), Vec::new());
+    for (exchange, keys) in destinations.iter().take(EXCHANGES_MAX) {
+        for key in keys {
+            if finder.bound(exchange, key, None, &mut answers).await.ok()?.is_empty() {
+                unbound.push(escape(&route::describe(exchange, key)));
+            }
+        }
+    }
+    let what = format!("rows of the outbox have routes without a queue: {}", unbound.join("; "));
+    let why = if level == Level::Note {
+        "their events are dropped"
+    } else {
+        "their events are quarantined; bind a queue, or set quarantine.unrouted = \"drop\" if they need no subscriber"
+    };
+    (!unbound.is_empty()).then(|| Finding::broker(Code::Unbound, level, what, why))
 }
 
 pub(super) fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange: &str) -> Option<Finding> {

@@ -1,10 +1,12 @@
 //! Assigns a table's columns to roles by their names, their types and a sample of their values.
 
+use postrider_postgres::internal::operator::DeclaredValues;
 use postrider_postgres::{TableColumn, TableName, TableSample, TypeClass};
 use postrider_relay::{Columns, EpochUnit, Role};
 use serde::de::IgnoredAny;
 
 use crate::commands::column_types::expected;
+use crate::commands::status_column::{guess_published, guess_unpublished};
 use crate::output::table::escape;
 
 /// Common column names for a role, best first, in the form that [`find`] compares.
@@ -46,6 +48,13 @@ fn synonyms(role: Role) -> &'static str {
 const PUBLISHED: &str = "publishedat publishedon processedat processedon sentat senton dispatchedat deliveredat \
                          published processed sent dispatched";
 
+/// The column that looks like a poller's status, and what is known about its values.
+pub(super) struct Status {
+    pub(super) column: String,
+    pub(super) counts: Vec<(Option<String>, u64)>,
+    pub(super) declared: DeclaredValues,
+}
+
 /// The lines of the `[outbox]` section, and what the user still has to decide.
 #[derive(Default)]
 pub(super) struct Proposal {
@@ -70,7 +79,7 @@ impl Proposal {
         self.decisions.push(decision);
     }
 
-    pub(super) fn guess(&mut self, name: &TableName, table: &TableSample) {
+    pub(super) fn guess(&mut self, name: &TableName, table: &TableSample, status: Option<&Status>) {
         let columns = assign(table);
         self.time_column = columns.occurred_at.map(|column| column.name.clone()).unwrap_or_default();
         let due = due_column(table);
@@ -117,16 +126,45 @@ impl Proposal {
         if !unused.is_empty() {
             self.comment(&format!("Columns that are not published (see outbox.extra): {unused}"));
         }
-        if let Some(column) =
-            find(table, PUBLISHED, |column| matches!(column.class, TypeClass::Time | TypeClass::Bool))
-        {
-            self.comment("To take over from your own poller and keep its cleanup job working:");
-            self.comment(&format!("published_at = {}", toml::Value::from(&*column.name)));
-        }
+        self.guess_marking(table, status);
         if columns.headers.is_some_and(|column| column.name != "headers") {
             self.lines.push("\n[message]".to_owned());
             self.set("flat_headers", true, "guess: omit nested headers instead of quarantining the event");
         }
+    }
+
+    /// The settings are comments, because they make the relay change the table.
+    fn guess_marking(&mut self, table: &TableSample, status: Option<&Status>) {
+        const HEADING: &str = "To take over from your own poller and keep its cleanup job working:";
+        let filled =
+            find(table, PUBLISHED, |column| matches!(column.class, TypeClass::Time | TypeClass::Bool));
+        let Some(Status { column, counts, declared }) = status else {
+            if let Some(column) = filled {
+                self.comment(HEADING);
+                self.comment(&format!("published_at = {}", toml::Value::from(&*column.name)));
+            } else {
+                self.comment("To take over from your own poller, if it deletes what it has sent:");
+                self.comment("delete_published = true");
+            }
+            return;
+        };
+        let is_number = table.column(column).is_some_and(|column| column.class == TypeClass::Integer);
+        let published = guess_published(counts, declared);
+        let published = published.as_deref().unwrap_or(if is_number { "1" } else { "sent" });
+        let value = |text: &str| match text.parse::<i64>() {
+            Ok(number) if is_number => toml::Value::from(number),
+            _ => toml::Value::from(text),
+        };
+        let unpublished: Vec<_> =
+            guess_unpublished(counts, declared, published).iter().map(|it| value(it)).collect();
+        self.comment(HEADING);
+        self.comment(&format!("published_at = {}", toml::Value::from(&**column)));
+        self.comment(&format!("published_value = {}", value(published)));
+        self.comment(&format!("unpublished_values = {}", toml::Value::from(unpublished)));
+        let rows =
+            counts.iter().map(|(value, rows)| format!("{rows} {}", value.as_deref().unwrap_or("null")));
+        let rows = rows.collect::<Vec<_>>().join(", ");
+        self.comment(&format!("Compare these guesses with your poller. Rows by {column}: {rows}"));
     }
 
     pub(super) fn guess_due(&mut self, table: &TableSample) {

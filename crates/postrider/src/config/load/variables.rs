@@ -19,13 +19,11 @@ fn unquote(text: &str, quote: char) -> Option<&str> {
     text.strip_prefix(quote)?.strip_suffix(quote).filter(|inner| !inner.contains(quote))
 }
 
-/// Explains the problem if a row filter has a quoted value, which would usually match no row.
-pub(super) fn quoted_filter(filter: &str) -> Option<String> {
+/// Explains the problem if a row filter has a quoted value. In a variable, the quotes may have been meant for a shell.
+fn quoted_filter(filter: &str) -> Option<String> {
     let (column, value) = filter.split_once('=')?;
     let bare = unquote(value.trim(), '"').or_else(|| unquote(value.trim(), '\''))?;
-    Some(format!(
-        "{filter} matches only values that include the quotes, and all other events are ignored; did you mean {column}={bare}?"
-    ))
+    Some(format!("{filter} has quotes around its value; did you mean {column}={bare}?"))
 }
 
 /// Parses the value of a variable or of `--set`.

@@ -9,7 +9,7 @@ use super::fixture::{Case, Doctor, PASSWORD, Renewal, fixes};
 use crate::support::TestEnv;
 
 /// The cases run in order, and each leaves the broker in a working state.
-const CASES: [Case; 20] = [
+const CASES: [Case; 21] = [
     Case::with_manual_fix("PR-060", &["set rabbitmq.url = amqp://127.0.0.1:1"], &["restore"]),
     Case::with_manual_fix("PR-061", &["set rabbitmq.url = amqps://127.0.0.1:{port}"], &["restore"]),
     Case::with_manual_fix(
@@ -68,6 +68,16 @@ const CASES: [Case; 20] = [
             "rabbitmqadmin delete binding source={n} destination_type=queue destination={n} properties_key=%23",
         ],
         &[],
+    ),
+    // The exchange has a queue, but not for the route of this row.
+    Case::with_manual_fix(
+        "PR-075",
+        &[
+            "rabbitmqadmin declare binding source={n} destination={n} routing_key=order.paid",
+            "rabbitmqadmin delete binding source={n} destination_type=queue destination={n} properties_key=%23",
+            "select postrider.emit('order', '1', 'placed', '1')",
+        ],
+        &["rabbitmqadmin declare binding source={n} destination={n} routing_key='#'"],
     ),
     Case::with_printed_fix(
         "PR-076",

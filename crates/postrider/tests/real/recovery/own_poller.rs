@@ -1,4 +1,8 @@
-//! Taking over from an application's own poller: `outbox.published_at` and `prune.archive_table`.
+//! Taking over from an application's own poller: marking its rows, and `prune.archive_table`.
+
+mod pollers;
+mod preparation;
+mod scenario;
 
 use anyhow::Result;
 use testenv::{Scope, eventually};

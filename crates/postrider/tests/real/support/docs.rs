@@ -24,6 +24,11 @@ impl Section {
         Ok(blocks)
     }
 
+    /// The language and the text of each code block, in their order.
+    pub(crate) fn all_code_blocks(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'))
+    }
+
     /// The section's only code block in `language`.
     pub(crate) fn code_block(&self, language: &str) -> Result<&str> {
         let blocks = self.code_blocks(language)?;

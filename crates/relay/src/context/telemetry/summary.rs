@@ -22,6 +22,17 @@ pub struct EventSummary {
     pub failures: u32,
 }
 
+/// An outbox row whose event the broker has confirmed, or that was given up because no queue is bound for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentRow {
+    /// The event's position.
+    pub position: Position,
+    /// The index of the row's table among the configured ones.
+    pub table: u16,
+    /// The value of its id column.
+    pub id: Box<str>,
+}
+
 /// The outcome of an event that has a sampled trace context.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the names of the fields say what they contain")]

@@ -61,8 +61,10 @@ impl Quarantine {
             match head.target {
                 AckTarget::Slot(_) => {
                     // The failures of a replay are no sign of a problem with live events. Under `halt`, only a
-                    // redirected one is exempt, because it is not ordered among them.
+                    // redirected one is exempt, because it is not ordered among them. A hold would keep a backfill from
+                    // ending, because no later event can be delivered to end the hold.
                     let is_exempt = head.is_redirected
+                        || head.is_backfill
                         || (head.replay.is_some() && cx.settings.scope != QuarantineScope::Halt);
                     if is_exempt || !scheduler.try_hold(cx, now, id, &failure) {
                         self.quarantine(cx, scheduler, id, scope, failure);

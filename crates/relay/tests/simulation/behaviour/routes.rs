@@ -131,3 +131,17 @@ fn accept_completes_unrouted_events_but_still_publishes_each() {
     assert_eq!((snapshot.counters.unrouted, snapshot.in_flight_events), (10, 0));
     assert_eq!((snapshot.counters.published, env.table.rows.len()), (0, 0));
 }
+
+#[test]
+fn drop_completes_an_unrouted_event_without_delaying_its_aggregate() {
+    let mut env = TestEnv::with_options(
+        |options| options.drop_unrouted = true,
+        |settings| settings.unrouted = Unrouted::Accept,
+    );
+    env.commit(1, 1);
+    env.commit(1, 2);
+    assert_eq!(env.answer_all(unroutable).len(), 2, "each is sent once, and no time passes");
+    let snapshot = env.relay.snapshot(env.now());
+    assert_eq!((snapshot.counters.unrouted, snapshot.in_flight_events, env.table.rows.len()), (2, 0, 0));
+    assert!(snapshot.counters.retried.is_empty());
+}

@@ -1,9 +1,11 @@
 -- Adds a skipped range to the record of the relay $1. It covers the table $2, from the transaction $3 to the transaction
--- $4 and the time $5. The key "empty" says that no table has a row.
+-- $4 and the time $5. The key "empty" says that no table has a row. For a range that begins with the first row of all
+-- tables, $6 says whether an operator has given it up.
 -- Schema: 7 and later
 update postrider.relay set skipped = coalesce(skipped, '[]') || jsonb_build_object('relation', $2::bigint,
   'from', coalesce($3::bigint, confirmed_xid::text::bigint, 0),
   'to', coalesce($4::bigint, pg_current_xact_id()::text::bigint),
+  'given_up', $6::boolean,
   'at', coalesce($5::timestamptz, clock_timestamp()),
   'cluster', (select system_identifier::text from pg_control_system()),
   'empty', (select every(pg_relation_size(t::oid) = 0) from jsonb_object_keys(coverage -> 'relations') t))

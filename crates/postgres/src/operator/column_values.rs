@@ -1,0 +1,73 @@
+//! Finds the values that a column has or may have, for the settings that name such values.
+
+use super::events::with_select_grants;
+use super::quarantine_view::SCAN_TIMEOUT;
+use super::table_sample::TableSample;
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight;
+use crate::preflight::untrusted_code::Access;
+
+/// A column with more values than this is not a status.
+const VALUES_MAX: u32 = 100;
+
+/// Reads the default of the column $2 of the table with OID $1 if that is a constant, and the strings in the check constraints
+/// that concern only that column.
+const DECLARED: &str = r"
+select (select coalesce(m[1], m[2])
+    from pg_attrdef d, regexp_match(pg_get_expr(d.adbin, d.adrelid), '^(?:''([^'']*)''::.*|(\d+))$') m
+    where d.adrelid = a.attrelid and d.adnum = a.attnum) as default_value,
+  array(select m[1] from pg_constraint k, regexp_matches(pg_get_constraintdef(k.oid), '''([^'']*)''', 'g') m
+    where k.conrelid = a.attrelid and k.contype = 'c' and k.conkey = array[a.attnum]) as checked
+from pg_attribute a where a.attrelid = $1::oid and a.attname = $2";
+
+/// What the catalog says about the values of a column.
+#[derive(Clone, Debug, Default)]
+pub struct DeclaredValues {
+    /// The constant default.
+    pub default: Option<String>,
+    /// The labels of its enum type, and the strings in its check constraints.
+    pub listed: Vec<String>,
+}
+
+/// Reads the declared values of a column from the catalog.
+pub async fn declared_values(
+    admin: &Admin,
+    table: &TableSample,
+    name: &str,
+) -> Result<DeclaredValues, Error> {
+    let Some(column) = table.outbox.find_column(name) else { return Ok(DeclaredValues::default()) };
+    let mut listed = enum_labels(admin, column.type_id).await?;
+    let oid = table.outbox.oid.to_string();
+    let row = admin.query("inspect the table", Operation::Operate, DECLARED, &[&oid, name]).await?.pop();
+    listed.extend(row.iter().flat_map(|row| row.get::<_, Vec<String>>("checked")));
+    Ok(DeclaredValues { default: row.and_then(|row| row.get("default_value")), listed })
+}
+
+/// The labels of an enum type in their order. The list is empty for any other type.
+pub(crate) async fn enum_labels(admin: &Admin, type_id: u32) -> Result<Vec<String>, Error> {
+    let statement = "select enumlabel::text from pg_enum where enumtypid = $1::oid order by enumsortorder";
+    let rows =
+        admin.query("inspect the table", Operation::Operate, statement, &[&type_id.to_string()]).await?;
+    Ok(rows.iter().map(|row| row.get(0)).collect())
+}
+
+/// Counts the rows that have each value of a column, most frequent first. `None` is NULL. This scans the table.
+pub async fn count_values(
+    admin: &Admin,
+    table: &TableSample,
+    name: &str,
+) -> Result<Vec<(Option<String>, u64)>, Error> {
+    let outbox = &table.outbox;
+    let Some(column) = outbox.find_column(name) else { return Ok(Vec::new()) };
+    preflight::require_trusted_code(admin, &outbox.name, Access::Select).await?;
+    let statement = format!(
+        "select {}::text, count(*) from {} o group by 1 order by 2 desc, 1 limit {VALUES_MAX}",
+        column.reference(),
+        outbox.from()
+    );
+    let rows = admin.query_within("count the rows", Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
+    let rows = rows.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(outbox)))?;
+    Ok(rows.iter().map(|row| (row.get(0), row.get::<_, i64>(1).cast_unsigned())).collect())
+}

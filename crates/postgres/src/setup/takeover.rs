@@ -1,0 +1,183 @@
+//! Lets a relay that was set up beside an application's own poller take over from that poller later.
+//!
+//! Such a relay has collected every event since its set-up, although the poller has sent them. The marks in the table are then
+//! the only record of what is still unsent, so the relay must be removed and set up again with a backfill.
+
+use super::polling::{init_command, pausing_writers};
+use super::slot::{UnsentEvents, slot_drop, slot_forget};
+use crate::connect::admin::Admin;
+use crate::connect::sqlstate::Operation;
+use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::coverage::full_xid;
+use crate::preflight::inspect::Inspection;
+use crate::preflight::relay_row;
+use crate::source::backfill::Backfill;
+use crate::source::backfill::mark::Mark;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::sql::quote::{comma_list, double_quoted, literal};
+use crate::sql::target::RelayTarget;
+use crate::{preflight, source};
+
+const WHAT: &str = "compare the pending events with the outbox";
+
+/// The most changes to examine. The count of pending events only has to exceed that of the unsent rows.
+const CHANGES_MAX: u32 = 30_000;
+
+/// Whether the relay is recorded, but has never read an event, has had no backfill, and has stored nothing.
+pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<bool, Error> {
+    if inspection.record.is_none() || inspection.backfill().is_some() || is_active(inspection) {
+        return Ok(false);
+    }
+    let statement = if inspection.poller().is_some() {
+        "select from postrider.poller where slot = $1 and server_start is null"
+    } else {
+        "select from postrider.relay where slot = $1 and watermark = slot_lsn and drained_at is null"
+    };
+    Ok(admin.exists(WHAT, Operation::Relay, statement, &[target.slot()]).await?
+        && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default())
+}
+
+fn is_active(inspection: &Inspection) -> bool {
+    inspection.poller().map_or(inspection.slot_holder().is_some(), |poller| poller.leased)
+}
+
+/// Removes a relay for which [`is_unused`] is true, with its pending events.
+pub async fn remove_unused(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    let slot = target.slot();
+    if inspection.poller().is_some() {
+        let stop = "select postrider.stop_polling($1, discard_pending => true)";
+        let remove =
+            || async { admin.execute("remove the triggers", Operation::Create, stop, slot).await.map(drop) };
+        return pausing_writers(admin, remove).await;
+    }
+    if inspection.slot.as_ref().is_some_and(|slot| slot.is_ours(&inspection.database)) {
+        slot_drop(admin, slot).await?;
+    }
+    slot_forget(admin, slot).await.map(drop)
+}
+
+/// Whether a relay that is not running would send events whose rows are already marked or deleted. A relay marks only what it
+/// has acknowledged, so another program has finished those rows.
+///
+/// This is proven if more events are pending than rows are unmarked. The result is false if the server cannot count them
+/// within a few seconds.
+pub async fn would_repeat(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<bool, Error> {
+    let (Some(marking), Some(record)) = (target.marking(), &inspection.record) else { return Ok(false) };
+    if is_active(inspection) || inspection.check(target).is_err() {
+        return Ok(false);
+    }
+    let copies = inspection.backfill().map_or(0, |backfill| backfill.rows.saturating_sub(backfill.sent));
+    let has_captured_copies =
+        inspection.poller().is_some_and(|poller| Some(poller.confirmed) < record.existing_lsn);
+    // Only a copy can be pending although its row is older than the checkpoint.
+    let checkpoint = record.confirmed_xid.as_deref().and_then(|xid| xid.parse::<u64>().ok());
+    let checkpoint = checkpoint.filter(|_| copies == 0 && !has_captured_copies && inspection.has_same_xids());
+    let compare = async {
+        let outboxes = source::outboxes(admin, target, target.mapping()).await?;
+        let mut surplus = copies + count_pending(admin, target, inspection, &outboxes).await?;
+        for outbox in &outboxes {
+            let unmarked = format!(
+                "select count(*) from (select from {} o where {} and {} >= {} limit {surplus}) unmarked",
+                outbox.from(),
+                Mark::find(outbox, marking)?.is_unmarked,
+                full_xid("o.xmin"),
+                checkpoint.unwrap_or(0)
+            );
+            surplus -= count(admin, Operation::Relay, &unmarked).await?;
+        }
+        Ok(surplus > 0)
+    };
+    match admin.rehearse(WHAT, compare).await {
+        Err(Error::Standby { .. }) => Ok(false),
+        Err(error) if error.is_cancelled() || error.is_conflict() => Ok(false),
+        result => result,
+    }
+}
+
+/// Returns a lower bound for the number of events of `outboxes` that the relay has not acknowledged.
+async fn count_pending(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    outboxes: &[Outbox],
+) -> Result<u64, Error> {
+    let slot = literal(target.slot());
+    let tables = format!("array[{}]::bigint[]::oid[]", comma_list(outboxes.iter().map(|outbox| outbox.oid)));
+    if let Some(poller) = inspection.poller() {
+        let captured = format!(
+            "select count(*) from (
+               select from postrider.captured where slot = {slot} and seq >= {} and outbox in (
+                 select number from postrider.capture_triggers({slot}) where relation = any ({tables}))
+               limit {CHANGES_MAX}) pending",
+            poller.confirmed.0
+        );
+        return count(admin, Operation::Poll, &captured).await;
+    }
+    // An insert message begins with the letter I and the table's OID. After a crash, the slot is behind the stored position.
+    let decoded = format!(
+        "select count(*) from pg_logical_slot_peek_binary_changes(
+           {slot}, null, {CHANGES_MAX}, 'proto_version', '1', 'publication_names', {}) c
+         where substr(c.data, 1, 5) in (select 'I'::bytea || oidsend(t) from unnest({tables}) t)
+           and (c.lsn < (select {} from postrider.relay r where r.slot = {slot})) is not true",
+        literal(&double_quoted(target.publication())),
+        relay_row::limit(admin)
+    );
+    count(admin, Operation::Replicate, &decoded).await
+}
+
+async fn count(admin: &Admin, operation: Operation, statement: &str) -> Result<u64, Error> {
+    let rows = admin.query(WHAT, operation, statement, &[]).await?;
+    Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0).cast_unsigned()))
+}
+
+/// The commands that remove the relay and set it up again with a backfill.
+pub async fn steps_to_start_over(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<Vec<String>, Error> {
+    let slot = target.slot();
+    let forget = format!("postrider slot forget {slot} --yes");
+    if inspection.poller().is_none() {
+        let drop = inspection.slot.is_some().then(|| format!("postrider slot drop {slot} --yes"));
+        return Ok(drop
+            .into_iter()
+            .chain([forget, "postrider init --existing publish".to_owned()])
+            .collect());
+    }
+    let mut steps = vec![format!("select postrider.stop_polling('{slot}', discard_pending => true)")];
+    steps.extend((UnsentEvents::count(admin, slot).await? != UnsentEvents::default()).then_some(forget));
+    let backfill = Backfill { columns: target.mapping().clone(), delivered: None };
+    steps.push(init_command(Some(&backfill)).to_owned());
+    Ok(steps)
+}
+
+/// Fails if a relay that has never run would begin by repeating what the application's poller has sent.
+pub async fn check_first_start(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), Error> {
+    if target.marking().is_none() {
+        return Ok(());
+    }
+    // Delivery does not need the privileges that these queries need, so their failure must not stop the relay.
+    if !matches!(is_unused(admin, target, inspection).await, Ok(true))
+        || !matches!(would_repeat(admin, target, inspection).await, Ok(true))
+        || preflight::inspect(admin, target).await?.backfill().is_some()
+    {
+        return Ok(());
+    }
+    let what = format!("the relay {} would repeat events that were sent since it was set up", target.slot());
+    let why = "their rows are already marked or deleted, probably by your own poller; stop that poller, and then let \
+        init send the rows that it has not finished";
+    Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish").into())
+}

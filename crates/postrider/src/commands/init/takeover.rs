@@ -1,0 +1,108 @@
+//! Makes sure that `init --existing publish` sends exactly the rows that an application's own poller has not finished, whatever
+//! was tried beside that poller before.
+
+use anyhow::bail;
+use postrider_postgres::internal::setup::takeover;
+use postrider_postgres::internal::{preflight, source};
+use postrider_postgres::{
+    Admin, Backfill, BackfillProgress, Error, FatalProblem, Inspection, Reason, RelayTarget,
+};
+
+use crate::cli::{Existing, Init};
+use crate::commands::row_selection;
+use crate::config::{Config, build};
+use crate::output::{notice, print};
+
+/// Checks which rows the settings select. If the relay was only prepared, it is removed so that `init` sets it up again with a
+/// backfill. Returns whether that has happened, or would happen without `--dry-run`.
+pub(super) async fn prepare(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+    rows: &Backfill,
+) -> anyhow::Result<bool> {
+    row_selection::check_types(admin, target).await?;
+    if config.outbox.marking().is_none() && config.outbox.only.is_empty() {
+        return Ok(false);
+    }
+    // Later steps explain a failed inspection better.
+    let Ok(inspection) = preflight::inspect(admin, target).await else { return Ok(false) };
+    let (publishes, marking) = (init.existing == Some(Existing::Publish), config.outbox.marking());
+    // A logical message has no row, so the slot has its only copy.
+    let starts_over = publishes
+        && marking.is_some()
+        && config.outbox.message_prefix.is_empty()
+        && takeover::is_unused(admin, target, &inspection).await?;
+    if inspection.record.is_some() && !starts_over {
+        if publishes
+            && inspection.backfill().is_some()
+            && takeover::would_repeat(admin, target, &inspection).await?
+        {
+            return Err(would_repeat(admin, target, &inspection).await?.into());
+        }
+        return Ok(false);
+    }
+    for doubt in row_selection::doubts(admin, &config.outbox, publishes).await {
+        if doubt.is_serious {
+            bail!("select the rows to send: {doubt}");
+        }
+        notice(&doubt.to_string());
+    }
+    if init.dry_run {
+        return Ok(starts_over);
+    }
+    if let Some(marking) = marking.filter(|_| init.existing.is_none() && !init.roles) {
+        let BackfillProgress { rows, sent } = source::count_backfill(admin, target, rows).await?;
+        bail!(
+            "decide about the rows that {} shows as unsent (currently {}): use --existing publish to send them, or \
+             --existing skip to give them up; to prepare a later takeover, use --roles",
+            marking.key(),
+            rows - sent
+        );
+    }
+    if starts_over {
+        build::publisher(config)?;
+        takeover::remove_unused(admin, target, &inspection).await?;
+        print(&format!(
+            "relay {}: it has never run, so it starts over with the unsent rows\n",
+            target.slot()
+        ))?;
+    }
+    Ok(starts_over)
+}
+
+async fn would_repeat(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<Error, Error> {
+    let what =
+        format!("the relay {} would repeat events whose rows are already marked or deleted", target.slot());
+    let resume = if inspection.check_backfill_done(target).is_ok() { "run" } else { "recover" };
+    let why = format!(
+        "if your own poller has sent them, stop it and start over with the following steps, which discard the relay's \
+         pending and stored events and send the unmarked rows; otherwise continue with postrider {resume}"
+    );
+    refusal(admin, target, inspection, what, why).await
+}
+
+/// The error for `--existing publish` on a relay that was set up without it.
+pub(super) async fn too_late(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<Error, Error> {
+    let what = format!("{} was created without --existing publish", inspection.source_name(target));
+    let why = "postrider replay publishes older rows; if instead you are taking over from your own poller, stop it and the \
+        relay, and start over with the following steps, which discard the relay's pending and stored events and send every \
+        row that is not marked as published";
+    refusal(admin, target, inspection, what, why.to_owned()).await
+}
+
+async fn refusal(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    what: String,
+    why: String,
+) -> Result<Error, Error> {
+    let cure = takeover::steps_to_start_over(admin, target, inspection).await?;
+    Ok(FatalProblem { reason: Reason::ExistingRows, what, why, cure }.into())
+}

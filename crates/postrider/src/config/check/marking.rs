@@ -1,0 +1,78 @@
+//! Validates the keys that say how a published row is marked.
+
+use anyhow::{Result, ensure};
+
+use crate::config::Outbox;
+
+/// Returns an error for the first rule that is violated.
+pub(super) fn check(outbox: &Outbox) -> Result<()> {
+    let Outbox { published_at: column, published_value: published, unpublished_values: unpublished, .. } =
+        outbox;
+    ensure!(
+        !outbox.delete_published || column.is_empty(),
+        "use outbox.delete_published with outbox.published_at: a row is either deleted or marked, so remove one of them"
+    );
+    if published.is_empty() && unpublished.is_empty() {
+        return Ok(());
+    }
+    ensure!(
+        !column.is_empty() && !published.is_empty() && !unpublished.is_empty(),
+        "read the settings of the status column: it needs outbox.published_at, outbox.published_value and \
+         outbox.unpublished_values; postrider config --from-table proposes them"
+    );
+    ensure!(
+        !unpublished.contains(published),
+        "read outbox.unpublished_values: {published:?} is also outbox.published_value, so no row would ever be finished"
+    );
+    ensure!(
+        !published.eq_ignore_ascii_case("null"),
+        "read outbox.published_value: it cannot be NULL; name the value that your poller writes"
+    );
+    ensure!(
+        outbox.filtered().all(|filtered| filtered != column),
+        "use outbox.only on the status column {column}: outbox.unpublished_values selects the rows that still have to be \
+         sent, so remove that filter"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_postgres::internal::Marking;
+
+    use crate::config::{Config, Sources};
+
+    fn load(settings: &str) -> Result<Config, String> {
+        let set = settings.split(' ').map(|setting| format!("outbox.{setting}")).collect();
+        Sources { set, ..Sources::default() }.load().map(|loaded| loaded.config).map_err(|error| error.0)
+    }
+
+    #[test]
+    fn a_status_column_has_a_value_to_write_and_values_to_send() {
+        let config = load("published_at=state published_value=2 unpublished_values=0,NULL").expect("load");
+        let (column, published) = ("state".to_owned(), "2".to_owned());
+        let expected = Marking::Status { column, published, unpublished: vec![Some("0".to_owned()), None] };
+        assert_eq!(config.outbox.marking(), Some(expected));
+    }
+
+    #[test]
+    fn contradictory_or_incomplete_settings_are_refused() {
+        for (settings, expected) in [
+            ("published_at=s published_value=sent", "it needs outbox.published_at"),
+            ("published_value=sent unpublished_values=new", "it needs outbox.published_at"),
+            (
+                "published_at=s published_value=sent unpublished_values=new,sent",
+                "no row would ever be finished",
+            ),
+            ("published_at=s published_value=null unpublished_values=new", "cannot be NULL"),
+            ("published_at=s published_value=sent unpublished_values=new only=s=new", "remove that filter"),
+            ("published_at=s delete_published=true", "either deleted or marked"),
+            ("only=s!=sent", "only for equality"),
+            ("only=tries<=3", "only for equality"),
+            ("only=s<>sent", "only for equality"),
+        ] {
+            let error = load(settings).expect_err(settings);
+            assert!(error.contains(expected), "{settings}: {error}");
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Whatever was tried beside a poller, a takeover sends exactly its unfinished rows, or refuses with steps that work.
+
+use anyhow::{Result, ensure};
+use testenv::Scope;
+
+use super::wait_ids;
+use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
+
+/// A table whose numeric status is 0 for a new row, 1 for a claimed one, and 2 for a sent one.
+async fn with_rows(test: &str, rows: &str) -> Result<TestEnv> {
+    let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
+    env.execute(&format!(
+        "create table events (id int primary key, status int not null default 0, event_type text default 'placed',
+           payload json default '1', live boolean default true);
+         grant select, update on events to public;
+         insert into events (id, status) values {rows}"
+    ))
+    .await?;
+    env.set("outbox.table", "events");
+    env.set("outbox.ordered", "false");
+    Ok(env)
+}
+
+fn use_status(env: &mut TestEnv) {
+    for (key, value) in [("published_at", "status"), ("published_value", "2"), ("unpublished_values", "0,1")]
+    {
+        env.set(&format!("outbox.{key}"), value);
+    }
+}
+
+/// Empties the queue, and returns the sorted ids of its messages.
+async fn received(env: &TestEnv) -> Result<String> {
+    let mut ids = Vec::new();
+    while let Some(message) = env.queue.take().await? {
+        ids.push(message.message_id().to_owned());
+    }
+    ids.sort();
+    Ok(ids.join(" "))
+}
+
+/// Checks that the takeover is refused with `phrase`, and applies the printed steps.
+async fn start_over(env: &TestEnv, phrase: &str) -> Result<()> {
+    let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
+    ensure!(refusal.contains(phrase), "{refusal}");
+    for step in refusal.lines().filter_map(|line| line.strip_prefix("  cure: ")) {
+        env.apply_fix(step).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prepared_relay_does_not_repeat_what_the_poller_has_sent_since() -> Result<()> {
+    let mut env = with_rows("prepared", "(1, 2), (2, 0), (3, 0)").await?;
+    expect(&env.admin, "init", 0).await?;
+    env.grant().await?;
+    env.execute(
+        "insert into events values (4), (5), (6); update events set status = 2 where id in (2, 4, 5)",
+    )
+    .await?;
+    env.execute("update events set status = 1 where id = 6").await?;
+    use_status(&mut env);
+    let error = expect_fatal_error(&env.program, &["would repeat events"]).await?;
+    env.apply_fixes(&error).await?;
+    assert_eq!(received(&env).await?, "3 6");
+    assert_eq!(env.text("select count(*)::text from events where status <> 2").await?, "0");
+
+    // The team goes back without removing the relay, and takes over again later.
+    expect(&env.admin, "init --existing publish", 0).await?;
+    env.execute("insert into events values (7), (8), (9); update events set status = 2 where id < 9").await?;
+    start_over(&env, "already marked or deleted").await?;
+    assert_eq!(received(&env).await?, "9");
+    Ok(())
+}
+
+#[tokio::test]
+async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<()> {
+    for gives_up in [false, true] {
+        let mut env = with_rows("older rows", "(1, 0), (2, 0)").await?;
+        expect(&env.admin, "init", 0).await?;
+        env.grant().await?;
+        env.execute("update events set status = 1 where id = 2").await?;
+        use_status(&mut env);
+        let mut relay = env.start_relay().await?;
+        relay.wait_log("has unsent rows that may be older than the relay", LIMIT).await?;
+        env.execute("insert into events values (3)").await?;
+        wait_ids(&env, "events where status = 2", "3").await?;
+        assert_eq!(received(&env).await?, "3");
+        if gives_up {
+            expect(&env.admin, "init --existing skip", 0).await?;
+        }
+        relay.expect_drain().await?;
+        if !gives_up {
+            wait_ids(&env, "events where status = 2", "3").await?;
+            start_over(&env, "was created without --existing publish").await?;
+        }
+        wait_ids(&env, "events where status = 2", "1 2 3").await?;
+        assert_eq!(received(&env).await?, if gives_up { "" } else { "1 2" });
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn settings_that_would_leave_out_unsent_rows_are_refused() -> Result<()> {
+    let mut env = with_rows("left out", "(1, 2), (2, 2), (3, 1), (4, 0)").await?;
+    let (config, _) = expect(&env.admin, "config --from-table events", 0).await?;
+    ensure!(config.contains("# published_value = 2\n# unpublished_values = [0, 1]\n"), "{config}");
+    for (filter, phrase) in [
+        ("status=0", "look unsent: 1 with status=1"),
+        ("live=new", "would ignore every event"),
+        ("event_type=PLACED", "did you mean event_type=placed?"),
+    ] {
+        let program = env.admin.clone().set("outbox.only", filter);
+        for command in ["preview", "init --existing publish"] {
+            let (_, refusal) = expect(&program, command, 1).await?;
+            ensure!(refusal.contains(phrase), "{command} with {filter}: {refusal}");
+        }
+    }
+    let report = command(&env.admin.clone().set("outbox.only", "status=0"), "doctor").await?;
+    ensure!(report.stdout.contains("looks like a poller's status"), "{report}");
+    use_status(&mut env);
+    for (values, phrase) in [("0", "would not send: 1 with status=1"), ("new", "which no row can have")] {
+        let program = env.admin.clone().set("outbox.unpublished_values", values);
+        let (_, refusal) = expect(&program, "init --existing publish", 1).await?;
+        ensure!(refusal.contains(phrase), "{values}: {refusal}");
+    }
+    env.set("outbox.only", "live = yes, event_type=paid, event_type=placed");
+    expect(&env.admin, "init --existing publish", 0).await?;
+    assert_eq!(received(&env).await?, "3 4");
+    Ok(())
+}
+
+#[tokio::test]
+async fn rows_without_a_subscriber_do_not_delay_a_backfill() -> Result<()> {
+    for (unrouted, outcome, unmarked) in
+        [("key", "60 in quarantine", "60"), ("drop", "60 dropped because no queue is bound", "0")]
+    {
+        let mut env = with_rows("no subscriber", "(0, 2)").await?;
+        env.execute(
+            "insert into events (id, event_type)
+             select n, case when n > 240 then 'unwanted' else 'placed' end from generate_series(1, 300) n",
+        )
+        .await?;
+        env.queue.unbind(env.name(), "#").await?;
+        env.queue.bind(env.name(), "*.placed").await?;
+        use_status(&mut env);
+        env.set("quarantine.unrouted", unrouted);
+        // A single retry would exceed the time limit of the command.
+        env.set("retry.first_ms", "600000");
+        env.set("retry.max_ms", "600000");
+        let (printed, _) = expect(&env.admin, "init --existing publish", 0).await?;
+        ensure!(printed.contains(&format!("existing rows: 240 sent, {outcome}")), "{printed}");
+        assert_eq!(env.text("select count(*)::text from events where status <> 2").await?, unmarked);
+    }
+    Ok(())
+}
