@@ -6,6 +6,7 @@ use super::Listed;
 use super::life_cycle::{Entry, Route, State};
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::preflight::coverage::gap::GapCause;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::run::inspect;
 use crate::preflight::source_kind::Source;
@@ -106,29 +107,34 @@ pub fn neglected(inspection: &Inspection) -> Vec<String> {
 
 /// Describes the tables whose events the running relay does not send as `init` intended.
 pub fn warnings(inspection: &Inspection, target: &RelayTarget) -> Vec<FatalProblem> {
-    let neglected = Some(neglected(inspection)).filter(|tables| !tables.is_empty());
-    let neglected = neglected.map(|tables| not_read(&tables, target));
-    neglected.into_iter().chain(polled_with_other_settings(inspection)).collect()
+    not_read(inspection, target).into_iter().chain(polled_with_other_settings(inspection)).collect()
 }
 
 /// Fails if a table has a growing gap. No command can close that gap until the table is read again or removed.
 pub fn check_all_are_read(inspection: &Inspection, target: &RelayTarget) -> Result<(), FatalProblem> {
-    let tables = neglected(inspection);
-    if tables.is_empty() || inspection.gaps().iter().all(|gap| gap.to.is_some()) {
-        return Ok(());
-    }
-    Err(not_read(&tables, target))
+    not_read(inspection, target).filter(|_| has_growing_gap(inspection)).map_or(Ok(()), Err)
 }
 
-fn not_read(tables: &[String], target: &RelayTarget) -> FatalProblem {
-    let tables = comma_list(tables);
+fn has_growing_gap(inspection: &Inspection) -> bool {
+    inspection.gaps().iter().any(|gap| gap.cause == GapCause::TableAdded && gap.to.is_none())
+}
+
+fn not_read(inspection: &Inspection, target: &RelayTarget) -> Option<FatalProblem> {
+    let tables = comma_list(neglected(inspection));
+    if tables.is_empty() {
+        return None;
+    }
     let what = format!("the relay {} does not read {tables}, which init has added", target.slot());
+    let consequence = if has_growing_gap(inspection) {
+        "because its events are a gap, which postrider recover can send afterwards if their rows are kept"
+    } else {
+        "or those events will be a gap"
+    };
     let why = format!(
-        "the application must not write to {tables} until a relay that lists it in outbox.table has taken over, or those \
-         events are a gap; to remove the table instead, run postrider init with a configuration that omits it, which \
-         completes the removal"
+        "the application must not write to {tables} until a relay that lists it in outbox.table has taken over, \
+         {consequence}; if the table is to go, postrider init with a configuration that omits it completes the removal"
     );
-    FatalProblem::new(Reason::NoTable, what, why)
+    Some(FatalProblem::new(Reason::NoTable, what, why))
 }
 
 fn polled_with_other_settings(inspection: &Inspection) -> Option<FatalProblem> {
