@@ -349,7 +349,23 @@ pub(crate) async fn capture_rows(
         .await?;
     let start = preflight::end_of(admin, Source::Polling, target.slot()).await?.0;
 
-    let copies: Vec<String> = selection.outboxes.iter().map(|outbox| select_copies(&slot, outbox)).collect();
+    let mut copies = Vec::new();
+    for outbox in &selection.outboxes {
+        let number = match selection.unlisted_name(outbox, target) {
+            // The relay finds the table's route through this name. The table may no longer have a trigger.
+            Some(name) => {
+                let statement = include_str!("backfill/number_table.sql");
+                let rows =
+                    admin.query(COPY_ROWS, Operation::Backfill, statement, &[target.slot(), name]).await?;
+                rows.first().map_or("null", |row| row.get("number")).to_owned()
+            }
+            None => format!(
+                "(select number from postrider.capture_triggers({slot}) where relation = {}::regclass)",
+                literal(&outbox.name.to_string())
+            ),
+        };
+        copies.push(select_copies(&number, outbox));
+    }
     let copy = format!(
         "with e as materialized ({})
          insert into postrider.captured (slot, outbox, columns, cells)
@@ -364,14 +380,13 @@ pub(crate) async fn capture_rows(
 }
 
 /// Selects the rows of one table that the query `e` lists, in the form that the trigger stores, and marks
-/// them as copies.
-fn select_copies(slot: &str, outbox: &Outbox) -> String {
+/// them as copies. `number` is an SQL expression for the table's number.
+fn select_copies(number: &str, outbox: &Outbox) -> String {
     let list = |item: fn(&Column) -> String| comma_list(outbox.columns.iter().map(item));
     format!(
-        "select e.number, (select number from postrider.capture_triggers({slot}) where relation = {}::regclass),
+        "select e.number, {number},
            (select format('%s', row({}, '{COPY_MARKER}'::text, 16))), format('%s', row({}, true))
          from e join {} o on o.ctid = e.place and o.tableoid = e.relation where e.outbox = {}",
-        literal(&outbox.name.to_string()),
         list(|column| format!("{}::text, {}", literal(&column.name), column.type_id)),
         list(Column::reference),
         outbox.from(),

@@ -36,6 +36,8 @@ pub(crate) struct Selection {
     /// `None` selects only the gaps.
     delivered: Option<DeliveredBefore>,
     gaps: Vec<Gap>,
+    /// The OIDs of the tables that are read only because a gap names them.
+    outside: BTreeSet<u32>,
     checkpoint: u64,
     checkpoint_at: Option<String>,
     /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
@@ -44,6 +46,13 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
+    /// The name under which a table with a gap was configured, if the target does not have that name.
+    pub(super) fn unlisted_name(&self, outbox: &Outbox, target: &RelayTarget) -> Option<&str> {
+        let name = self.gaps.iter().find(|gap| gap.relation == Some(outbox.oid))?.table.as_deref()?;
+        let is_listed = target.tables().iter().any(|table| table.to_string() == name);
+        (self.outside.contains(&outbox.oid) && !is_listed).then_some(name)
+    }
+
     /// An SQL condition that holds if the row `o` is selected.
     pub(super) fn condition(&self, outbox: &Outbox) -> String {
         let time = outbox.time();
@@ -98,15 +107,16 @@ pub(crate) async fn select_rows(
     let inspection = preflight::inspect(admin, target).await?;
     let mut outboxes = outbox_table::outboxes(admin, target, &backfill.columns).await?;
     let mut delivered = Some(backfill.delivered.clone().unwrap_or(DeliveredBefore::None));
-    let mut gaps = Vec::new();
+    let (mut gaps, mut outside) = (Vec::new(), BTreeSet::new());
     if let Some(coverage) = &inspection.coverage {
         gaps.clone_from(&coverage.gaps);
         // The individual gaps are more precise than the range that spans them.
         delivered.take_if(|delivered| matches!(delivered, DeliveredBefore::Gap(..)));
         // Rows of a gap may be in a table that has since been replaced or detached.
-        let outside = gaps.iter().filter(|gap| gap.relation.is_some_and(|oid| !coverage.contains(oid)));
-        let mut seen = BTreeSet::new();
-        for gap in outside.filter(|gap| seen.insert(gap.relation)).collect::<Vec<_>>() {
+        for gap in &gaps {
+            if !gap.relation.is_some_and(|oid| !coverage.contains(oid) && outside.insert(oid)) {
+                continue;
+            }
             let Some(Ok(name)) = gap.name.as_deref().map(str::parse) else { continue };
             let configured = target.tables().iter().find(|table| Some(table.to_string()) == gap.table);
             let configured = configured.unwrap_or(&target.tables()[0]);
@@ -124,7 +134,17 @@ pub(crate) async fn select_rows(
     }
     let has_coverage = inspection.has_coverage;
     let records = Records::of(admin, target).await?;
-    Ok(Selection { outboxes, has_coverage, delivered, gaps, checkpoint, checkpoint_at, unmarked, records })
+    Ok(Selection {
+        outboxes,
+        has_coverage,
+        delivered,
+        gaps,
+        outside,
+        checkpoint,
+        checkpoint_at,
+        unmarked,
+        records,
+    })
 }
 
 /// The evidence that a lost slot delivered a row.
