@@ -50,7 +50,7 @@ use tokio::select;
 use tokio::sync::RwLock;
 use tokio::sync::watch::Sender;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use broker::url::connect_broker;
 pub use compat::*;
@@ -69,11 +69,12 @@ pub use urls::Urls;
 
 use crate::inbox::Inbox;
 use broker::partitions::Partitions;
-use broker::session::{End, Session};
+use broker::session::{End, Inheritance, Session};
 use database::driver::Driver;
 use database::driver::postgres::PostgresDriver;
 use database::fallbacks::Fallbacks;
 use errors::Panic;
+use handling::backoff::LONGEST_PAUSE;
 use handling::deferred::Dispatcher;
 use handling::liveness::Liveness;
 use handling::policy::Policy;
@@ -86,6 +87,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait for the broker when closing a connection that may be broken.
 const CLOSE_LIMIT: Duration = Duration::from_secs(2);
+
+/// The time after which the broker no longer counts the consumers that have just left.
+const DEPARTURE: Duration = Duration::from_secs(1);
 
 /// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -412,8 +416,8 @@ impl<C, H> Consumer<C, H> {
         self
     }
 
-    /// Sets how long the database may stay silent. The consumer then reports [`NotReady::Database`], and soon gives up its
-    /// subscription until it can work again. If the server shows that the session is gone or idle, the consumer replaces its
+    /// Sets how long the database may stay silent. The consumer then reports [`NotReady::Database`], and soon leaves the
+    /// queue to other consumers. If the server shows that the session is gone or idle, the consumer replaces its
     /// connections and repeats the attempt without counting it.
     ///
     /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
@@ -478,7 +482,7 @@ impl<C, H> Consumer<C, H> {
         };
         let consume = async {
             Box::pin(self.consume()).await;
-            self.0.cancel_notes().await;
+            self.0.cancel_notes(|_| false).await;
         };
         tokio::join!(stop, consume, retries.join_all());
     }
@@ -486,59 +490,89 @@ impl<C, H> Consumer<C, H> {
     /// Runs one session after another, until the application asks to stop.
     async fn consume(&self) {
         let (shared, drain_limit) = (&self.0, self.0.settings.drain_limit);
+        let mut inheritance = Inheritance::new(shared);
         let mut last_logged = String::new();
         let mut outages = 0;
-        let mut blocked = None;
+        let mut has_resigned = false;
         loop {
-            let opened = select! {
-                biased;
-                // Stopping cancels the connection attempt.
-                () = shared.stop_requested() => return,
-                opened = Box::pin(Session::open(Arc::clone(shared), &mut blocked)) => opened,
+            // After a resignation, the loop returns at once if the queue has no other consumer.
+            let Some((end, has_acknowledged)) = self.run_session(&mut inheritance, has_resigned).await else {
+                break;
             };
-            let outage = match opened {
-                Ok(mut session) => {
-                    let (outage, close_limit) = match session.run(pin!(shared.stop_requested())).await {
-                        End::Stopped => return session.close(drain_limit).await,
-                        End::Renewed => (None, REQUEST_TIMEOUT),
-                        End::Lost(outage) => (Some(outage), CLOSE_LIMIT),
-                    };
-                    if outage.is_some() {
-                        shared.health.set_subscription(outage.as_ref());
-                    }
-                    session.close(close_limit).await;
-                    select! {
-                        () = session.finish_tasks() => {}
-                        () = shared.stopped_for(drain_limit) => return,
-                    }
-                    blocked = session.take_blocked();
-                    if session.acknowledged_anything() {
-                        outages = 0;
-                        last_logged.clear();
-                    }
-                    outage
-                }
-                Err(outage) => Some(outage),
+            has_resigned = matches!(end, End::Resigned(_));
+            if has_acknowledged {
+                outages = 0;
+                last_logged.clear();
+            }
+            let outage = match end {
+                End::Stopped => return,
+                End::Renewed => continue,
+                End::Resigned(outage) | End::Lost(outage) => outage,
             };
-            let Some(outage) = outage else { continue };
             shared.health.set_subscription(Some(&outage));
-            select! {
-                biased;
-                () = shared.stop_requested() => return,
-                () = shared.cancel_notes() => {}
-            }
-            let outage = outage.detail;
-            if last_logged != outage {
-                tracing::warn!(queue = self.0.settings.queue, "consumer interrupted, reconnecting: {outage}");
-                last_logged = outage;
-            }
             outages += 1;
+            let pause = match outage.reason {
+                _ if has_resigned => DEPARTURE,
+                NotReady::Database => Retry::default().delay(outages).min(LONGEST_PAUSE),
+                _ => Retry::default().delay(outages),
+            };
+            if last_logged != outage.detail {
+                last_logged = outage.detail;
+                tracing::warn!(
+                    queue = shared.settings.queue,
+                    "consumer interrupted, reconnecting: {last_logged}"
+                );
+            }
+            let wait = async {
+                // The database may be silent, and a queue without a consumer must not wait for it.
+                if !has_resigned {
+                    shared.cancel_notes(|id| inheritance.workers.has_returned(id)).await;
+                }
+                sleep(pause).await;
+            };
             select! {
                 biased;
-                () = shared.stop_requested() => return,
-                () = sleep(Retry::default().delay(outages)) => {}
+                () = shared.stop_requested() => break,
+                () = wait => {}
             }
         }
+        let finish = async {
+            while !inheritance.workers.is_empty() {
+                inheritance.workers.next().await;
+            }
+        };
+        // Dropping the workers aborts those that are still running.
+        let _ = timeout(drain_limit, finish).await;
+    }
+
+    /// Returns why the session has ended and whether it has acknowledged anything, or `None` if a stop has kept it from
+    /// opening.
+    async fn run_session(&self, inheritance: &mut Inheritance, if_unattended: bool) -> Option<(End, bool)> {
+        let shared = &self.0;
+        let opened = select! {
+            biased;
+            () = shared.stop_requested() => return None,
+            opened = Box::pin(Session::open(Arc::clone(shared), inheritance, if_unattended)) => opened,
+        };
+        let mut session = match opened {
+            Ok(session) => session,
+            Err(outage) => return Some((End::Lost(outage), false)),
+        };
+        let end = session.run(pin!(shared.stop_requested())).await;
+        let close_limit = match &end {
+            End::Stopped => shared.settings.drain_limit,
+            End::Renewed => REQUEST_TIMEOUT,
+            End::Resigned(outage) | End::Lost(outage) => {
+                shared.health.set_subscription(Some(outage));
+                CLOSE_LIMIT
+            }
+        };
+        session.close(close_limit).await;
+        let has_acknowledged = session.acknowledged_anything();
+        if !matches!(end, End::Stopped) {
+            session.hand_down().await;
+        }
+        Some((end, has_acknowledged))
     }
 }
 

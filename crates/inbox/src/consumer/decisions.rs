@@ -50,7 +50,8 @@ fn observe(case: &Value, mode: &Value) -> Value {
             .on_outcome(move |_, outcome, _| report.send(outcome.as_str()).expect("the test is running"));
     let Consumer(shared, _) = if mode == "parking" { consumer } else { consumer.retry_for(Duration::MAX) };
     let event = Event::new("", "", false, lapin::BasicProperties::default(), Vec::new());
-    let mut job = Job::new(Arc::new(event), (mode == "retry").then(Taken::default), Instant::now());
+    let taken = Taken { attempt: case["retry"].as_i64().unwrap_or(1), ..Taken::default() };
+    let mut job = Job::new(Arc::new(event), (mode == "retry").then_some(taken), Instant::now());
     for _ in 0..case["times"].as_u64().unwrap_or(1) {
         for kind in case["history"].as_array().expect("a list of results") {
             shared.decide(&mut job, &result(kind, case));

@@ -31,19 +31,27 @@ func newBrokers(config Config, limit time.Duration) (*brokers, error) {
 	return &brokers{urls: urls, limit: limit}, nil
 }
 
-// withLink connects to a broker, beginning with the one that worked last, and closes the link when use returns.
-func (b *brokers) withLink(ctx context.Context, use func(*link) error) (err error) {
+// connect tries each broker, beginning with the one that worked last.
+func (b *brokers) connect(ctx context.Context) (l *link, err error) {
 	first := int(b.next.Load())
 	for offset := range b.urls {
 		index := (first + offset) % len(b.urls)
-		var l *link
 		if l, err = dial(ctx, b.urls[index], b.limit); err == nil {
 			b.next.Store(int32(index))
-			defer l.close()
-			return use(l)
+			return l, nil
 		}
 	}
-	return err
+	return nil, err
+}
+
+// withLink closes its link when use returns.
+func (b *brokers) withLink(ctx context.Context, use func(*link) error) error {
+	l, err := b.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer l.close()
+	return use(l)
 }
 
 // park publishes to the parking queue and waits for the confirm. It uses a separate connection, so that a

@@ -2,9 +2,7 @@ package inbox
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	amqp "github.com/rabbitmq/amqp091-go"
@@ -68,26 +66,6 @@ type consumer[T any] struct {
 	handler HandlerOf[T]
 	brokers *brokers
 	sources []source
-	outages int
-}
-
-func (c *consumer[T]) keepSubscribed(ctx context.Context) {
-	for ctx.Err() == nil {
-		reason, err := ReasonDatabase, c.prepare(ctx)
-		if err == nil {
-			if err = c.connect(ctx); !errors.Is(err, errResigned) {
-				reason = ReasonBroker
-			}
-		}
-		if ctx.Err() == nil {
-			if !errors.Is(err, errCrowded) {
-				c.reporter.problems.set(c, reason, describe(err))
-			}
-			c.outages++
-			c.config.Logger.Warn("cannot consume from "+c.config.Queue+", retrying", "error", err)
-			sleep(ctx, backoff(c.outages, 5*time.Second))
-		}
-	}
 }
 
 // prepare returns an error unless the database is ready for the queue's messages.
@@ -106,23 +84,6 @@ func (c *consumer[T]) prepare(ctx context.Context) error {
 	}
 	c.warnOfStranded(ctx)
 	return nil
-}
-
-// connect returns the error that ended the subscription.
-func (c *consumer[T]) connect(ctx context.Context) error {
-	subscribe := func(arguments amqp.Table) error {
-		return c.brokers.withLink(ctx, func(l *link) error { return c.subscribe(ctx, l, arguments) })
-	}
-	if c.config.subscriptionPrefetch() > 1 {
-		// When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
-		// which then overtakes the others.
-		err := subscribe(amqp.Table{"x-consumer-timeout": (365 * 24 * time.Hour).Milliseconds()})
-		// RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
-		if replyCode(err) != amqp.PreconditionFailed {
-			return err
-		}
-	}
-	return subscribe(nil)
 }
 
 func (c *consumer[T]) publishParked(ctx context.Context, j *job) error {

@@ -24,6 +24,7 @@ type decision struct {
 	Result          kind
 	Times, Attempts int
 	ElapsedMs       int64 `json:"elapsed_ms"`
+	Retry           int64
 	Rust            bool
 	Expect          observation
 }
@@ -77,6 +78,9 @@ func observe(t *testing.T, c decision, mode string) (seen observation) {
 	r.reporter.reportConnected()
 	r.reporter.problems.publish(Status{Ready: true})
 	j, start := &job{history: history{isRetry: mode == "retry"}}, time.Unix(1, 0)
+	if j.history.isRetry {
+		j.history.losses = max(c.Retry, 1)
+	}
 	decide := func(k kind, now time.Time) {
 		r.decide(j, result{kind: k, err: &pgconn.PgError{Code: c.Sqlstate}, attempts: c.Attempts}, now)
 	}

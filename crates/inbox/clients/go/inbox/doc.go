@@ -17,6 +17,6 @@
 //   - Watchdog: judge, watch, watchdog, heartbeats, sweep, interruptible, calls
 //   - Handling: job, result, policy, attempt, transaction, handler, runner, gate, scheduler, store, deferrals,
 //     properties, retries, reporter
-//   - Broker: broker, link, subscription, acknowledgements, partitions
+//   - Broker: broker, link, subscription, acknowledgements, partitions, handover, intake
 //   - Entry points: inbox, lease, consumer, processor, once
 package inbox

@@ -16,6 +16,10 @@ type job struct {
 	key      string // Jobs with equal keys are handled in order.
 	received time.Time
 	running  bool
+	returned bool // Its subscription has ended, so RabbitMQ delivers the message again.
+	// The last step has a problem, and the time at which an attempt after that step has started, or zero.
+	hasProblem bool
+	attemptAt  time.Time
 
 	// The runner keeps the last result, and the policy's decision about it.
 	result   result

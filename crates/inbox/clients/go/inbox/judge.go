@@ -47,7 +47,8 @@ type ruling string
 const (
 	rulingWait    ruling = "wait"
 	rulingUnready ruling = "unready"
-	rulingAbort   ruling = "abort"
+	rulingAbort   ruling = "abort"   // This also makes the loop unready.
+	rulingDiscard ruling = "discard" // This only ends the wait.
 )
 
 // evidence is what is known about a transaction.
@@ -66,15 +67,17 @@ func judge(e evidence) ruling {
 	case !e.late:
 		return rulingWait
 	case e.phase == phaseHeartbeat:
-		return rulingAbort
+		return rulingDiscard
 	case e.phase == phaseAborted:
-		return rulingUnready
+		return rulingAbort
 	case e.phase == phaseHandler && e.waiting == waitingUnknown && e.confirms(seenGone):
 		return rulingAbort
 	case e.phase == phaseHandler && e.waiting != waitingYes, e.lastSeen(seenWorking):
 		return rulingWait
 	case e.lastSeen(seenCommitting):
 		return rulingUnready // The server would keep the session, and the next attempt would open another.
+	case e.phase == phaseStarting && e.answered:
+		return rulingDiscard
 	case e.phase == phaseStarting, e.phase == phaseLibrary:
 		return rulingAbort
 	case e.confirms(seenIdle, seenGone), e.traffic && e.confirms(seenIdle, seenGone, seenTransferring):
@@ -95,16 +98,35 @@ func (e evidence) confirms(states ...seen) bool {
 	return last > 0 && slices.Contains(states, e.seen[last]) && slices.Contains(states, e.seen[last-1])
 }
 
-// The time that a loop with unacknowledged messages gets for trying a new connection.
-const lastChance = 5 * time.Second
+// The time by which a loop with messages stays longer than one without. It covers the time that an idle loop needs to
+// notice an outage and to ask for the other consumers.
+const headStart = 10 * time.Second
 
-// mustResign reports whether a loop that has been unable to work for so long gives up its subscription.
+// peers is what a loop knows about the other consumers of its queue.
+type peers struct {
+	joinedAgo      time.Duration // The time since a consumer last subscribed, or since this loop last gave up its subscription.
+	redeliveredAgo time.Duration // The time since the loop received a redelivered message.
+	partitions     bool          // The queue has partitions, which have no delivery limit.
+}
+
+// isOverdue reports whether a loop has been unable to work for so long that it asks for its peers.
 //
 // If an outage affects all processes, those that hold no messages leave first. RabbitMQ would otherwise pass the
 // messages on to them, which uses up a delivery.
-func mustResign(unable, deadline time.Duration, holds bool) bool {
+func isOverdue(unable, deadline time.Duration, holds bool) bool {
 	if holds {
-		deadline += lastChance
+		deadline += headStart
 	}
 	return unable >= deadline
+}
+
+// mustResign reports whether a loop that has been unable to work for so long gives up its subscription.
+func mustResign(unable, deadline time.Duration, holds bool, p peers) bool {
+	// A message that arrives this late was probably given up in the same outage, by this loop or another.
+	wasPassedOn := unable-p.redeliveredAgo >= deadline && p.redeliveredAgo <= p.joinedAgo
+	mustStay := wasPassedOn && !p.partitions
+	if !holds {
+		mustStay = p.joinedAgo < unable // An idle loop that has subscribed during the outage is there because nobody else was.
+	}
+	return isOverdue(min(unable, p.joinedAgo), deadline, holds) && !mustStay
 }

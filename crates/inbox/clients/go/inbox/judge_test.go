@@ -15,15 +15,19 @@ type watchdogTable struct {
 		Name           string
 		Phases         []phase
 		Late, Answered bool
+		Stopping       bool
 		Seen           []seen
 		Waiting        waiting
 		Traffic        *bool
 		Expect         ruling
 	}
 	Resign []struct {
-		Name          string
-		UnableS       int `json:"unable_s"`
-		Holds, Expect bool
+		Name            string
+		UnableS         int `json:"unable_s"`
+		Holds, Expect   bool
+		Partitions      bool
+		JoinedAgoS      int `json:"joined_ago_s"`
+		RedeliveredAgoS int `json:"redelivered_ago_s"`
 	}
 	Observe, Terminate []string
 }
@@ -39,6 +43,9 @@ func sharedWatchdog(t *testing.T) (table watchdogTable) {
 
 func TestJudge(t *testing.T) {
 	for _, c := range sharedWatchdog(t).Judge {
+		if c.Stopping {
+			continue // A shutdown cancels the transactions' contexts instead.
+		}
 		for _, p := range c.Phases {
 			e := evidence{p, c.Late, c.Seen, cmp.Or(c.Waiting, waitingYes), c.Traffic == nil || *c.Traffic, c.Answered}
 			if got := judge(e); got != c.Expect {
@@ -50,7 +57,10 @@ func TestJudge(t *testing.T) {
 
 func TestMustResign(t *testing.T) {
 	for _, c := range sharedWatchdog(t).Resign {
-		if got := mustResign(time.Duration(c.UnableS)*time.Second, 35*time.Second, c.Holds); got != c.Expect {
+		const never = 1_000_000
+		seconds := func(count int) time.Duration { return time.Duration(cmp.Or(count, never)) * time.Second }
+		p := peers{seconds(c.JoinedAgoS), seconds(c.RedeliveredAgoS), c.Partitions}
+		if got := mustResign(seconds(c.UnableS), 35*time.Second, c.Holds, p); got != c.Expect {
 			t.Errorf("%s: got %v", c.Name, got)
 		}
 	}

@@ -59,18 +59,32 @@ func (l *link) call(request func() error) error {
 	return err
 }
 
-// hasQueue asks on a spare channel, because RabbitMQ closes the channel if the queue is missing.
-func (l *link) hasQueue(name string) (bool, error) {
-	err := l.call(func() error {
+// inspect asks on a spare channel, because RabbitMQ closes the channel if the queue is missing.
+func (l *link) inspect(name string) (queue amqp.Queue, err error) {
+	err = l.call(func() error {
 		channel, err := l.connection.Channel()
 		if err != nil {
 			return err
 		}
-		if _, err := channel.QueueDeclarePassive(name, true, false, false, false, nil); err != nil {
+		if queue, err = channel.QueueDeclarePassive(name, true, false, false, false, nil); err != nil {
 			return err
 		}
 		return channel.Close()
 	})
+	return queue, err
+}
+
+// countConsumers returns nil if RabbitMQ does not tell.
+func (l *link) countConsumers(name string) *int {
+	queue, err := l.inspect(name)
+	if err != nil {
+		return nil
+	}
+	return &queue.Consumers
+}
+
+func (l *link) hasQueue(name string) (bool, error) {
+	_, err := l.inspect(name)
 	// A queue whose node is down has the same code, with another text.
 	if replyCode(err) == amqp.NotFound && strings.Contains(err.Error(), "no queue") {
 		return false, nil

@@ -35,10 +35,13 @@ const (
 
 // history is what the policy remembers about a message. Failures are counted in the database instead.
 type history struct {
-	isRetry    bool  // The message comes from the deferred messages, and not from the broker.
-	alone      bool  // No other handler may run beside it.
-	lost       bool  // An attempt has lost its connection.
-	lostAfter  int64 // How many outages the loop had seen by then.
+	isRetry   bool  // The message comes from the deferred messages, and not from the broker.
+	alone     bool  // No other handler may run beside it.
+	lost      bool  // An attempt has lost its connection.
+	lostAfter int64 // How many outages the loop had seen by then.
+	// The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
+	// earlier failures are unknown.
+	losses     int64
 	conflicts  int
 	holds      int
 	outages    int
@@ -50,6 +53,8 @@ const (
 	conflictsBeforeAlone = 5
 	// Further conflicts count as failures, so that a handler that always causes one is given up in the end.
 	freeConflicts = 50
+	// An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause.
+	freeLosses = 2
 )
 
 // anyMode has the rules that apply with and without RetryFor. It is safe for concurrent use.
@@ -76,7 +81,8 @@ func (p *anyMode) next(last step, h *history, r result) step {
 		return step{action: actionWait, pause: doubling(h.conflicts, 5*time.Second) / 10}
 	case kindLost:
 		outages := p.outages.Load()
-		if h.lost && h.lostAfter == outages {
+		h.losses++
+		if (h.lost && h.lostAfter == outages) || h.losses > freeLosses {
 			return step{action: actionStore, cause: r, reason: "failed"}
 		}
 		// This is probably an outage. The handler is blamed if it recurs while the database works.
@@ -140,7 +146,7 @@ func (p *parking) next(last step, h *history, r result, now time.Time) step {
 	case kindParked, kindRejected:
 		return step{action: actionAcknowledge, cause: last.cause, outcome: last.reason}
 	case kindOutage:
-		if last.reason == "failed" { // The outage may have caused the failure, so that is forgotten.
+		if last.reason == "failed" && !h.mayCauseOutages(last) { // The outage may have caused the failure, so that is forgotten.
 			last = step{action: actionWait}
 		}
 	}
@@ -181,7 +187,7 @@ func (p *deferring) next(last step, h *history, r result, _ time.Time) step {
 	case kindStopped:
 		return step{action: actionAcknowledge, cause: last.cause, outcome: "stopped"}
 	case kindOutage:
-		if last.cause.kind == kindLost { // The outage explains the failure, so that is forgotten.
+		if last.cause.kind == kindLost && !h.mayCauseOutages(last) { // The outage explains the failure, so that is forgotten.
 			last = step{action: actionWait}
 		}
 	}
@@ -194,6 +200,11 @@ func (h *history) forgetOutages(r result) {
 	case kindCounted, kindEarly, kindConflict, kindFull, kindHold:
 		h.outages = 0
 	}
+}
+
+// mayCauseOutages reports whether the step stores a lost connection that no outage excuses.
+func (h *history) mayCauseOutages(last step) bool {
+	return last.cause.kind == kindLost && h.losses > freeLosses
 }
 
 func (s step) repeat(pause time.Duration, problem string) step {

@@ -6,12 +6,16 @@ import (
 	"time"
 )
 
+// After this time, a running attempt is assumed to have got past the problem of the previous one.
+const slowAttempt = time.Second
+
 // scheduler chooses the messages to handle next, keeping each aggregate in order. It performs no I/O.
 type scheduler struct {
 	config    Options
 	jobs      []*job // In delivery order.
 	running   int    // How many workers are busy.
 	exclusive bool
+	ended     int    // How many subscriptions have ended.
 	full      []*job // The jobs that wait for room among the deferred messages.
 
 	// During an outage of the database, all workers together make one try after each pause.
@@ -29,6 +33,34 @@ func (s *scheduler) add(j *job) {
 	s.jobs = append(s.jobs, j)
 }
 
+// endSubscription keeps only the unfinished jobs, and returns the others. Each holds up its own redelivery and what
+// follows that.
+//
+// If another process gets the redelivery, the inbox keeps the aggregate in order. Waiting for a hung call here would
+// fill the prefetch of the next subscription.
+func (s *scheduler) endSubscription() (dropped []*job) {
+	s.ended++
+	for _, j := range s.jobs {
+		if !j.returned {
+			j.returned, j.key = true, fmt.Sprintf("\x00%d %s", s.ended, j.key)
+		}
+	}
+	return s.dropReturned()
+}
+
+// holds reports whether the current subscription has unacknowledged jobs.
+func (s *scheduler) holds() bool {
+	return s.count(func(j *job) bool { return !j.returned }) > 0
+}
+
+// canSubscribe reports whether a worker could handle new messages. A slow call is no obstacle, but a problem is.
+func (s *scheduler) canSubscribe() bool {
+	isStuck := func(j *job) bool {
+		return j.hasProblem && (j.attemptAt.IsZero() || time.Since(j.attemptAt) < slowAttempt)
+	}
+	return !s.exclusive && s.running < s.config.Workers && s.count(isStuck) == 0
+}
+
 // dropReturned removes and returns the jobs of an ended subscription, which RabbitMQ delivers again.
 //
 // A job stays while it is running or has something to record. It also stays during a problem, so that the loop
@@ -36,7 +68,7 @@ func (s *scheduler) add(j *job) {
 func (s *scheduler) dropReturned() (dropped []*job) {
 	keys := map[string]bool{}
 	s.jobs = slices.DeleteFunc(s.jobs, func(j *job) bool {
-		if j.running || (!keys[j.key] && (j.step.problem != "" || j.step.action != actionWait || j.noted)) {
+		if j.running || !j.returned || (!keys[j.key] && (j.step.problem != "" || j.step.action != actionWait || j.noted)) {
 			return false
 		}
 		keys[j.key], dropped = true, append(dropped, j)
@@ -58,7 +90,13 @@ func (s *scheduler) take() (batch []*job, wait time.Duration) {
 	// While the store is full, only the messages that are waiting for room are tried.
 	full := len(s.full) > 0
 	blocked := map[string]bool{}
+	var returned []string
 	for _, j := range s.jobs {
+		if j.returned {
+			returned = append(returned, j.message.ID)
+		} else if slices.Contains(returned, j.message.ID) {
+			blocked[j.key] = true
+		}
 		switch {
 		case blocked[j.key]:
 		case j.running, full && j.step.action != actionStore:
@@ -125,6 +163,9 @@ func (s *scheduler) start(jobs []*job) []*job {
 	s.running++
 	for _, j := range jobs {
 		j.running, s.exclusive = true, j.alone()
+		if j.hasProblem && j.step.action == actionWait {
+			j.attemptAt = time.Now()
+		}
 	}
 	return jobs
 }
@@ -135,6 +176,7 @@ func (s *scheduler) giveBack(jobs []*job) []*job {
 	for _, j := range jobs {
 		// What is left of a batch does not wait for another to fill.
 		j.running, j.received = false, time.Now().Add(-s.config.BatchWait)
+		j.hasProblem, j.attemptAt = j.step.problem != "", time.Time{}
 	}
 	first := jobs[0]
 	s.full = slices.DeleteFunc(s.full, func(j *job) bool { return j == first })

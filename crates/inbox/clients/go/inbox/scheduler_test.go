@@ -18,7 +18,7 @@ func TestAnEndedSubscriptionKeepsOnlyUnfinishedJobs(t *testing.T) {
 		{key: "e", step: step{action: actionStore, problem: ReasonFull}}, // It would overtake the previous one.
 	}
 	s := scheduler{jobs: slices.Concat(kept, dropped), full: []*job{dropped[2]}}
-	if got := s.dropReturned(); !slices.Equal(got, dropped) || !slices.Equal(s.jobs, kept) || len(s.full) > 0 {
+	if got := s.endSubscription(); !slices.Equal(got, dropped) || !slices.Equal(s.jobs, kept) || len(s.full) > 0 {
 		t.Errorf("%d jobs were dropped, %d kept, and %d wait for room", len(got), len(s.jobs), len(s.full))
 	}
 }

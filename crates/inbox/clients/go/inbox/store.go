@@ -2,6 +2,7 @@ package inbox
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"math"
 	"strconv"
@@ -78,11 +79,18 @@ func (c *calls) noteStart(ctx context.Context, s store, j *job, claimed claim, a
 
 func (c *calls) cancelNote(ctx context.Context, j *job) (err error) {
 	if j.noted {
-		const query = "select postrider.inbox_cancel_attempt($1, $2, $3)::text"
-		_, err = c.fetch(ctx, query, c.inbox.Consumer, j.message.ID, c.inbox.Source)
+		_, err = c.fetch(ctx, cancelAttempt, c.inbox.Consumer, j.message.ID, c.inbox.Source)
 		j.noted = err != nil
 	}
 	return err
+}
+
+const cancelAttempt = "select postrider.inbox_cancel_attempt($1, $2, $3)::text"
+
+// probeInbox returns an error unless the inbox is usable. Unlike a trial claim, it writes nothing.
+func (c *calls) probeInbox(ctx context.Context) error {
+	_, err := c.fetch(untraced(ctx), cancelAttempt, c.inbox.Consumer, rand.Text(), c.inbox.Source)
+	return explain(c.fallbacks.optional("inbox_cancel_attempt", err))
 }
 
 // setBaseline makes a message the next one of an aggregate that has no sequence number yet. A claim that is rolled

@@ -10,49 +10,60 @@ import (
 	amqp "github.com/rabbitmq/amqp091-go"
 )
 
-// subscription handles the deliveries of one channel, from the queue or from all its partitions.
-type subscription[T any] struct {
-	*consumer[T]
-	link      *link
-	scheduler scheduler
-	acks      *acknowledgements
-	arrivals  chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
-	finished  chan []*job
-	ended     error // Why no further delivery is accepted.
-	dropped   []*job
+// subscription is one channel with its deliveries, from the queue or from all its partitions.
+type subscription struct {
+	link     *link
+	acks     *acknowledgements
+	arrivals chan *job // A nil job says that RabbitMQ has stopped delivering from a queue.
+	closed   chan *amqp.Error
+	over     chan struct{}
 }
 
-// subscribe returns the error that ended the subscription, once no worker is busy.
-func (c *consumer[T]) subscribe(ctx context.Context, l *link, arguments amqp.Table) error {
-	s := &subscription[T]{
-		consumer: c, link: l, scheduler: scheduler{config: c.config}, acks: newAcknowledgements(c.config.subscriptionPrefetch()),
-		arrivals: make(chan *job, c.config.Prefetch), finished: make(chan []*job, c.config.Workers),
+// subscribe connects and subscribes. With ifUnattended, it returns errResigned unless the queue has no consumer.
+func (c *consumer[T]) subscribe(ctx context.Context, ifUnattended bool) (*subscription, error) {
+	if c.config.subscriptionPrefetch() > 1 {
+		// When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next consumer,
+		// which then overtakes the others.
+		s, err := c.subscribeWith(ctx, ifUnattended, amqp.Table{"x-consumer-timeout": (365 * 24 * time.Hour).Milliseconds()})
+		// RabbitMQ 4.3 refuses the argument for a classic queue, and closes the channel.
+		if replyCode(err) != amqp.PreconditionFailed {
+			return s, err
+		}
 	}
-	closed := l.channel.NotifyClose(make(chan *amqp.Error, 1))
-	over := make(chan struct{})
-	defer close(over)
-	if err := s.open(ctx, arguments, over); err != nil {
-		return err
-	}
-	c.reporter.problems.clear(c)
-	s.run(ctx)
-	c.abandon(ctx, append(s.dropped, s.scheduler.jobs...)...)
-	if l.channel.IsClosed() && !errors.Is(s.ended, errResigned) {
-		return fmt.Errorf("the channel was closed: %v", <-closed)
-	}
-	return s.ended
+	return c.subscribeWith(ctx, ifUnattended, nil)
 }
 
-// open subscribes to each queue, and forwards its deliveries until over is closed.
-func (s *subscription[T]) open(ctx context.Context, shared amqp.Table, over <-chan struct{}) error {
-	defer context.AfterFunc(ctx, s.link.cut)()
-	if err := s.checkPartitions(s.link); err != nil {
+func (c *consumer[T]) subscribeWith(ctx context.Context, ifUnattended bool, arguments amqp.Table) (*subscription, error) {
+	l, err := c.brokers.connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer context.AfterFunc(ctx, l.cut)()
+	s := &subscription{
+		link: l, acks: newAcknowledgements(c.config.subscriptionPrefetch()), arrivals: make(chan *job, c.config.Prefetch),
+		closed: l.channel.NotifyClose(make(chan *amqp.Error, 1)), over: make(chan struct{}),
+	}
+	if err := c.open(s, ifUnattended, arguments); err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// open subscribes to each queue, and forwards its deliveries until the subscription is closed.
+func (c *consumer[T]) open(s *subscription, ifUnattended bool, shared amqp.Table) error {
+	if ifUnattended {
+		if count := s.link.countConsumers(c.sources[0].queue); count == nil || *count > 0 {
+			return errResigned
+		}
+	}
+	if err := c.checkPartitions(s.link); err != nil {
 		return err
 	}
 	if err := s.link.call(func() error { return s.link.channel.Qos(s.acks.prefetch, 0, false) }); err != nil {
 		return err
 	}
-	for _, from := range s.sources {
+	for _, from := range c.sources {
 		arguments := amqp.Table{}
 		maps.Copy(arguments, shared)
 		maps.Copy(arguments, from.arguments)
@@ -60,22 +71,22 @@ func (s *subscription[T]) open(ctx context.Context, shared amqp.Table, over <-ch
 			// ConsumeWithContext would cancel the consumer at shutdown, which can reorder a quorum queue.
 			deliveries, err := s.link.channel.Consume(from.queue, "", false, false, false, false, arguments)
 			if err == nil {
-				go s.forward(deliveries, over)
+				go s.forward(deliveries)
 			}
 			return err
 		})
 		if err != nil {
-			return s.suggestPartitions(s.link, err)
+			return c.suggestPartitions(s.link, err)
 		}
 	}
 	return nil
 }
 
-func (s *subscription[T]) forward(deliveries <-chan amqp.Delivery, over <-chan struct{}) {
+func (s *subscription) forward(deliveries <-chan amqp.Delivery) {
 	send := func(j *job) {
 		select {
 		case s.arrivals <- j:
-		case <-over:
+		case <-s.over:
 		}
 	}
 	for d := range deliveries {
@@ -84,113 +95,27 @@ func (s *subscription[T]) forward(deliveries <-chan amqp.Delivery, over <-chan s
 	send(nil)
 }
 
-func (s *subscription[T]) run(ctx context.Context) {
-	// The workers outlast their jobs, because growing a new stack for each message is expensive.
-	work := make(chan []*job, s.config.Workers)
-	defer close(work)
-	for range s.config.Workers {
-		go func() {
-			for jobs := range work {
-				s.advance(ctx, jobs, s.handler, s.publishParked)
-				s.finished <- jobs
-			}
-		}()
-	}
-	subscribed, timer, ticker := time.Now(), time.NewTimer(time.Hour), time.NewTicker(tick)
-	defer timer.Stop()
-	defer ticker.Stop()
-	for s.acceptArrived(); ctx.Err() == nil && (s.ended == nil || len(s.scheduler.jobs) > 0); s.acceptArrived() {
-		jobs, wait := s.scheduler.take()
-		if s.acks.wait(time.Now()) <= 0 || s.scheduler.needsAcknowledgements(jobs) {
-			s.acknowledge()
-		}
-		if jobs != nil {
-			work <- jobs
-			continue
-		}
-		timer.Reset(min(wait, s.acks.wait(time.Now())))
-		select {
-		case <-ctx.Done():
-		case <-timer.C:
-		case jobs := <-s.finished:
-			s.settle(jobs)
-		case j := <-s.arrivals:
-			s.accept(j)
-		case <-ticker.C:
-			s.resignIfUnable(time.Since(subscribed))
-		}
-	}
-	stuck := s.watchdog.whenStuck()
-	for s.acknowledge(); s.scheduler.running > 0; s.acknowledge() {
-		select {
-		case jobs := <-s.finished:
-			s.settle(jobs)
-		case <-stuck:
-			stuck = nil
-			s.link.close()
-		}
-	}
-}
-
-// resignIfUnable lets another process take the queue over. A problem that is left from before the subscription does
-// not count, because a trial claim has succeeded since.
-func (s *subscription[T]) resignIfUnable(age time.Duration) {
-	unable, detail := s.reporter.problems.unableFor()
-	if !errors.Is(s.ended, errResigned) && mustResign(min(unable, age), s.deadline(), len(s.scheduler.jobs) > 0) {
-		s.acknowledge()
-		s.end(ReasonDatabase, fmt.Errorf("%w: %s", errResigned, detail))
-		s.config.Logger.Warn("giving up the subscription to "+s.config.Queue, "error", detail)
-		s.link.close()
-	}
-}
-
-func (s *subscription[T]) acceptArrived() {
-	for range len(s.arrivals) {
-		s.accept(<-s.arrivals)
-	}
-}
-
-func (s *subscription[T]) accept(j *job) {
+// problemWith returns why an arrival ends the subscription, or nil if it is a job to handle.
+func (s *subscription) problemWith(arrival *job) error {
 	switch {
-	case s.ended != nil:
 	case s.link.channel.IsClosed():
-		s.end(ReasonBroker, errors.New("the subscription has ended"))
-	case j == nil:
-		s.end(ReasonBroker, errors.New("RabbitMQ cancelled the consumer"))
-	default:
-		s.scheduler.add(j)
+		return fmt.Errorf("the channel was closed: %v", <-s.closed)
+	case arrival == nil:
+		return errors.New("RabbitMQ cancelled the consumer")
 	}
+	return nil
 }
 
-func (s *subscription[T]) end(reason string, err error) {
-	s.ended = err
-	s.reporter.problems.set(s.consumer, reason, err.Error())
-	s.dropReturned()
-}
-
-func (s *subscription[T]) dropReturned() {
-	for _, j := range s.scheduler.dropReturned() {
-		s.reporter.problems.clear(j)
-		s.dropped = append(s.dropped, j)
-	}
-}
-
-func (s *subscription[T]) settle(jobs []*job) {
-	for _, j := range s.scheduler.giveBack(jobs) {
-		s.acks.settle(j.delivery.DeliveryTag, j.delivery.ConsumerTag, time.Now())
-		s.outages = 0
-		if j.result.kind == kindParked || j.result.kind == kindStopped {
-			s.acknowledge() // After a crash, the message could be parked or stored a second time.
-		}
-	}
-	if s.ended != nil {
-		s.dropReturned()
-	}
-}
-
-func (s *subscription[T]) acknowledge() {
+// acknowledge sends the acknowledgements that are waiting.
+func (s *subscription) acknowledge() {
 	for _, a := range s.acks.take() {
 		// If the channel is closed, RabbitMQ delivers the messages again.
 		_ = s.link.call(func() error { return s.link.channel.Ack(a.tag, a.multiple) })
 	}
+}
+
+func (s *subscription) close() {
+	s.acknowledge()
+	close(s.over)
+	s.link.close()
 }

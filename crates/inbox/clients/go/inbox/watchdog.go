@@ -205,26 +205,26 @@ func (w *watchdog) examine(t *watch, s signs) {
 		phase: w.phaseOf(t), late: !t.connecting && w.now-t.wait.since > w.limitOf(t), seen: t.wait.seen,
 		waiting: s.waiting, traffic: s.traffic, answered: w.isAnswered(t),
 	}
-	decision, crowded := judge(e), w.isCrowded(t)
+	decision := judge(e)
 	switch {
-	case decision == rulingUnready && e.phase == phaseAborted:
+	case decision == rulingAbort && e.phase == phaseAborted:
 		w.report(t, "the wait for the database cannot be ended: pass the context to each statement, and use a driver that obeys it")
 	case decision == rulingUnready && e.lastSeen(seenCommitting):
 		w.report(t, "a commit is waiting for a synchronous standby")
 	case decision == rulingUnready:
 		w.report(t, "the database has not answered in time")
-	case decision == rulingAbort && !t.isProbe() && !crowded:
+	case decision == rulingAbort:
 		w.report(t, errNoAnswer.Error())
 	case e.phase != phaseAborted:
 		t.inTrouble = t.inTrouble && t.isAborted && !e.answered
 	}
-	if decision != rulingAbort || t.isAborted {
+	if decision == rulingWait || decision == rulingUnready || t.isAborted {
 		return
 	}
 	if t.session != nil && !t.isProbe() {
 		w.heartbeats.abandon(t.number)
 	}
-	if !crowded && !t.probe.isSweep {
+	if !w.isCrowded(t) && !t.probe.isSweep {
 		w.startSweep()
 	}
 	t.abort()

@@ -23,7 +23,10 @@ function recordMetrics(counted, gauges) {
   metrics.setGlobalMeterProvider({ getMeter: () => meter });
 }
 
-function observe({ history, times = 1, result, attempts, elapsed_ms: elapsedMs = 0, sqlstate }, mode) {
+function observe(
+  { history, times = 1, result, attempts, elapsed_ms: elapsedMs = 0, sqlstate, retry = 1 },
+  mode,
+) {
   const [outcomes, levels, counted, gauges] = [[], [], [], new Map()];
   recordMetrics(counted, gauges);
   const log = (level) => (line) => line.includes('onOutcome failed') || levels.push(level);
@@ -39,7 +42,8 @@ function observe({ history, times = 1, result, attempts, elapsed_ms: elapsedMs =
   const status = new Status();
   runner.reporter.health = new Health(status, runner.reporter.metrics);
   runner.reporter.health.clear('starting');
-  const job = new Job({ id: 'E-1', body: Buffer.alloc(0) }, mode === 'retry' ? { number: '1' } : undefined);
+  const taken = mode === 'retry' ? { number: '1', attempt: `${retry}` } : undefined;
+  const job = new Job({ id: 'E-1', body: Buffer.alloc(0) }, taken);
   const details = { text: 'out of stock', error: { severity: 'ERROR', code: sqlstate }, attempts };
   for (const kind of Array(times).fill(history).flat()) runner.decide(job, { kind, ...details }, 0);
   for (const list of [outcomes, levels, counted]) list.length = 0;

@@ -11,13 +11,15 @@ const DEADLINE_MS = 35_000;
 
 for (const row of table.judge) {
   for (const phase of row.phases) {
-    const situation = { waiting: 'yes', traffic: true, answered: false, ...row, phase };
+    const situation = { waiting: 'yes', traffic: true, answered: false, stopping: false, ...row, phase };
     test(`${row.name} (${phase})`, () => assert.equal(judge(situation), row.expect));
   }
 }
 
-for (const { name, unable_s: seconds, holds, expect } of table.resign) {
-  test(name, () => assert.equal(mustResign(seconds * 1000, DEADLINE_MS, holds), expect));
+for (const { name, unable_s: seconds, holds, partitions = false, expect, ...row } of table.resign) {
+  const { joined_ago_s: joined = Infinity, redelivered_ago_s: redelivered = Infinity } = row;
+  const peers = { partitions, joinedAgoMs: joined * 1000, redeliveredAgoMs: redelivered * 1000 };
+  test(name, () => assert.equal(mustResign(seconds * 1000, DEADLINE_MS, holds, peers), expect));
 }
 
 test('the statements are those of all libraries', () => {

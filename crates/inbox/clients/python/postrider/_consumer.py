@@ -7,13 +7,14 @@ parking queue therefore costs at most one delivery, however long it lasts.
 
 import inspect
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from functools import partial
 
+from ._broker.intake import Chore, Intake
 from ._broker.partitions import Partitions
-from ._broker.subscription import Queue, Subscription
+from ._broker.subscription import Queue
 from ._database.adapters import Database
 from ._handling.backoff import Outage
 from ._handling.job import Job
@@ -78,8 +79,9 @@ def consume(
     ):
         while not processor._runtime.is_stopping():
             try:
-                _complete(processor._runner.prepare_subscription(partitions is not None))
-                _Session(processor, handler, source, new_scheduler(), outage).run()
+                _Workers(processor, handler, source, new_scheduler(), outage).run()
+            except Warning:
+                raise
             except Exception as error:
                 if not processor._runtime.is_stopping():
                     stop.wait(outage.delay_after(error))
@@ -114,8 +116,8 @@ def _retry_workers(processor: Processor, handler: Handler, count: int) -> Iterat
         raise fatal[0]
 
 
-class _Session:
-    """One subscription and its worker threads."""
+class _Workers:
+    """The threads that handle deliveries. They outlast a subscription, and so do their calls."""
 
     def __init__(
         self,
@@ -130,42 +132,36 @@ class _Session:
         self._queue = queue
         self._scheduler = scheduler
         self._runtime = processor._runtime
-        self._outage = outage
         self._changed = threading.Condition()
-        #: What ended a worker, such as `SystemExit`. It ends the others too.
-        self._fatal: BaseException | None = None
-        runner = processor._runner
-        self._subscription = Subscription(
-            queue,
-            scheduler.spare,
-            self._receive,
-            runner.reporter.status,
-            lambda: runner.calls.watchdog.raise_if_unable(holds=bool(scheduler.jobs)),
-        )
+        self._intake = Intake(processor._runner, queue, scheduler, outage, self._post)
+        #: The caller's thread does the chores while it is free, because only it can be interrupted.
+        self._caller = threading.current_thread()
+        self._caller_is_busy = False
 
     def run(self) -> None:
-        """Returns after a stop, or raises the error that ended the subscription."""
-        with closing(self._subscription):
-            others = [
-                threading.Thread(
-                    target=self._work_and_release, name=f"postrider-worker-{number}", daemon=True
-                )
-                for number in range(1, self._scheduler.workers)
-            ]
+        """Returns after a stop, or raises what has ended a worker, such as `SystemExit`."""
+        others = [
+            threading.Thread(target=self._work_and_release, name=f"postrider-worker-{number}", daemon=True)
+            for number in range(1, self._scheduler.workers)
+        ]
+        try:
             for thread in others:
                 thread.start()
             self._work()
             for thread in others:
                 thread.join()
-            # A handler that exits the process has crashed.
-            if not isinstance(self._fatal, SystemExit):
+            # A handler that exits the process with an error has crashed.
+            if not (isinstance(self._intake.fatal, SystemExit) and self._intake.fatal.code):
                 self._processor._abandon(list(self._scheduler.jobs))
-        if error := self._fatal or self._scheduler.error:
-            raise error
+        finally:
+            if subscription := self._intake.subscription:
+                subscription.close()
+        if self._intake.fatal:
+            raise self._intake.fatal
 
-    def _receive(self, item: Job | Exception) -> None:
+    def _post(self, call: Callable[[], None]) -> None:
         with self._changed:
-            self._scheduler.receive(item)
+            call()
             self._changed.notify()
 
     def _work_and_release(self) -> None:
@@ -174,29 +170,37 @@ class _Session:
 
     def _work(self) -> None:
         try:
-            while jobs := self._take():
-                self._processor._advance(jobs, self._handler, self._park)
-                with self._changed:
-                    settled = self._scheduler.give_back(jobs)
-                self._subscription.acknowledge(settled)
-                if settled:
-                    self._outage.failures = 0
+            while taken := self._take():
+                if isinstance(taken, list):
+                    self._handle(taken)
+                else:
+                    _complete(taken())
         except BaseException as error:
-            self._fatal = error
+            self._intake.fatal = error
+
+    def _handle(self, jobs: list[Job]) -> None:
+        try:
+            self._processor._advance(jobs, self._handler, self._park)
+        except BaseException as error:
+            self._intake.fatal = error  # No other worker may take the jobs that are given back.
+        with self._changed:
+            self._intake.give_back(jobs)
 
     async def _park(self, job: Job) -> None:
         self._queue.park(job, self._processor.inbox.consumer)
 
-    def _take(self) -> list[Job]:
-        has_waited = False
+    def _take(self) -> list[Job] | Chore | None:
+        has_waited, is_caller = False, threading.current_thread() is self._caller
         with self._changed:
-            while not (self._runtime.is_stopping() or self._fatal or self._scheduler.finished):
-                taken = self._scheduler.take()
-                if isinstance(taken, list):
+            while not (self._runtime.is_stopping() or self._intake.fatal):
+                taken = self._intake.take(does_chores=is_caller or self._caller_is_busy)
+                if is_caller:
+                    self._caller_is_busy = not isinstance(taken, float)
+                if not isinstance(taken, float):
                     self._changed.notify()  # There may be work for the next worker too.
                     return taken
                 if not has_waited:
-                    self._subscription.flush()
+                    self._intake.flush()
                 has_waited = True
                 self._changed.wait(min(taken, 0.2))
-        return []
+        return None

@@ -168,6 +168,13 @@ def asks_to_exit(error: BaseException) -> bool:
     return names.isdisjoint(_ERRORS)
 
 
+def is_standard_exit(error: BaseException) -> bool:
+    """Whether an exception is one of Python's own requests to exit, which cost a message no attempt."""
+    if isinstance(error, SystemExit | KeyboardInterrupt):
+        return True
+    return asks_to_exit(error) and any(map(is_standard_exit, getattr(error, "exceptions", ())))
+
+
 def describe(error: BaseException) -> str:
     """The error's text without NULs and lone surrogates, which PostgreSQL cannot store."""
     try:

@@ -124,6 +124,27 @@ class Applications(unittest.TestCase):
             for kind in (SystemExit, KeyboardInterrupt, Shutdown):
                 self.assertRaises(kind, subject.process, then=partial(throw, kind()))
 
+    def test_only_the_standard_requests_to_exit_cost_no_attempt(self) -> None:
+        class Shutdown(BaseException):
+            pass
+
+        for kind, attempts in ((SystemExit, []), (KeyboardInterrupt, []), (Shutdown, [(1, "Shutdown")])):
+            with self.subTest(kind.__name__), Subject("psycopg") as subject, psycopg.connect(URL) as database:
+                self.assertRaises(kind, subject.process, then=partial(throw, kind()))
+                query = "select attempts, last_error from postrider.inbox_deferred where consumer = %s"
+                self.assertEqual(database.execute(query, [subject.consumer]).fetchall(), attempts)
+
+    def test_a_message_that_keeps_ending_the_program_is_rejected(self) -> None:
+        class Shutdown(BaseException):
+            pass
+
+        handler = partial(throw, Shutdown())
+        with closing(postrider.Processor(str(uuid4()), URL, postrider.Limits(attempts=2))) as processor:
+            self.assertRaises(Shutdown, processor.process, postrider.Message("E-1", b""), handler)
+            again = postrider.Message("E-1", b"", redelivered=True)
+            self.assertRaises(Shutdown, processor.process, again, handler)
+            self.assertRaises(postrider.RejectedError, processor.process, again, handler)
+
     def test_looking_for_retries_makes_no_spans(self) -> None:
         def check(kind: str) -> None:
             tracer = TracerProvider().get_tracer("instrumentation")

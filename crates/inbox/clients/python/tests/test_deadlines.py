@@ -180,7 +180,7 @@ class Deadlines(unittest.TestCase):
             thread.start()
             with self.assertRaisesRegex(TimeoutError, "left to other consumers"):
                 while thread.is_alive():
-                    runner.calls.watchdog.raise_if_unable(holds=False)
+                    runner.calls.watchdog.raise_if_unable()
                     time.sleep(0.05)
             self.assertEqual(runner.reporter.status.reason, "database")
             connected.set()

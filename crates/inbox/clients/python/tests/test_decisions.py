@@ -43,7 +43,8 @@ class Decisions(unittest.TestCase):
         runner, metrics = processor._runner, metrics_of(consumer, "")
         assert metrics, "the test needs OpenTelemetry"
         status = runner.reporter.status
-        job = Job(Message("E-1", b""), taken=Taken(1, 1, "", None, None) if mode == "retry" else None)
+        taken = Taken(1, case.get("retry", 1), "", None, None) if mode == "retry" else None
+        job = Job(Message("E-1", b""), taken=taken)
         with runner.reporter.consuming(None), self.assertLogs("postrider", "DEBUG") as logs:
             status._clear(SUBSCRIPTION)
             for kind in case["history"] * case.get("times", 1):

@@ -94,20 +94,24 @@ impl<'a> Probe<'a> {
 
     /// Returns `None` if the user lacks the permission to ask.
     pub(crate) async fn exists(&mut self, queue: &str) -> Result<Option<bool>, BoxError> {
+        match self.count_consumers(queue).await {
+            Ok(_) => Ok(Some(true)),
+            Err(error) if is_reply(&*error, &AMQPSoftError::NOTFOUND) => Ok(Some(false)),
+            Err(error) if is_reply(&*error, &AMQPSoftError::ACCESSREFUSED) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) async fn count_consumers(&mut self, queue: &str) -> Result<u32, BoxError> {
         let channel = match self.channel.take() {
             Some(channel) => channel,
             None => self.connection.create_channel().await?,
         };
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        match channel.queue_declare(ShortString::try_new(queue)?, passive, FieldTable::default()).await {
-            Ok(_) => {
-                self.channel = Some(channel);
-                Ok(Some(true))
-            }
-            Err(error) if is_reply(&error, &AMQPSoftError::NOTFOUND) => Ok(Some(false)),
-            Err(error) if is_reply(&error, &AMQPSoftError::ACCESSREFUSED) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let answer =
+            channel.queue_declare(ShortString::try_new(queue)?, passive, FieldTable::default()).await?;
+        self.channel = Some(channel);
+        Ok(answer.consumer_count())
     }
 }
 

@@ -1,5 +1,7 @@
 //! The channel on which a session receives and acknowledges the messages of a queue or of all its partitions.
 
+use std::time::Duration;
+
 use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream, SelectAll};
@@ -16,6 +18,9 @@ use crate::consumer::errors::BoxError;
 use crate::consumer::{REQUEST_TIMEOUT, Settings};
 
 const ONE_YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
+
+/// Counting the consumers delays a shutdown by at most this time.
+const COUNT_LIMIT: Duration = Duration::from_secs(5);
 
 /// A queue's deliveries with its index. The last item is `None`, when the broker has cancelled the consumer.
 type Deliveries = BoxStream<'static, Option<(usize, lapin::Result<Delivery>)>>;
@@ -97,6 +102,15 @@ impl Subscription {
             self.deliveries.push(deliveries.chain(stream::iter([None])).boxed());
         }
         Ok(())
+    }
+
+    /// Returns how many loops are subscribed, or `None` if the broker does not tell.
+    pub(crate) fn count_consumers<'a>(
+        &self,
+        connection: &'a Connection,
+    ) -> impl Future<Output = Option<u32>> + use<'a> {
+        let queue = self.queues[0].0.clone();
+        async move { timeout(COUNT_LIMIT, Probe::new(connection).count_consumers(&queue)).await.ok()?.ok() }
     }
 
     /// Waits for a delivery from any queue. This is cancel safe.

@@ -60,7 +60,7 @@ impl Pause {
 }
 
 /// The longest pause of all workers, which an error that concerns only one message can also cause.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// Paces a session during an outage of the database: all workers together make one try after each pause.
 #[derive(Debug, Default)]

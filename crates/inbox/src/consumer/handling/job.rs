@@ -37,7 +37,8 @@ pub(crate) struct Taken {
 
 impl Job {
     pub(crate) fn new(event: Arc<Event>, taken: Option<Taken>, now: Instant) -> Self {
-        let history = History { is_retry: taken.is_some(), ..History::default() };
+        let losses = taken.as_ref().map_or(0, |taken| taken.attempt);
+        let history = History { is_retry: taken.is_some(), losses, ..History::default() };
         Self {
             event,
             taken: taken.map(Box::new),

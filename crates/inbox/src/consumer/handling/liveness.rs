@@ -10,7 +10,8 @@ use tokio_postgres::types::{ToSql, Type};
 use super::claim::Claim;
 use super::result::StepResult;
 use crate::consumer::Shared;
-use crate::consumer::errors::{BoxError, Unanswered, describe};
+use crate::consumer::errors::{BoxError, Crowded, Unanswered, describe};
+use crate::consumer::telemetry::status::Problem;
 use crate::consumer::watchdog::loan::Loan;
 use crate::inbox::{Failed, Parameters};
 
@@ -71,18 +72,36 @@ impl Shared {
 
     pub(crate) async fn cancel_note(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
         if self.liveness.noted().contains(id) {
-            let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
-            self.fallbacks.optional(
-                loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await,
-            )?;
+            self.cancel_attempt(loan, id).await?;
             self.liveness.noted().remove(id);
         }
         Ok(())
     }
 
+    /// Lets an idle loop notice an outage before it is given messages. Unlike a trial claim, this writes nothing.
+    pub(crate) async fn probe_inbox(&self) {
+        let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
+        let probe = async { self.cancel_attempt(&mut self.connections.borrow().await?, &id).await };
+        match probe.await {
+            Ok(()) => self.health.note_claim(false),
+            Err(error) if error.is::<Crowded>() => {}
+            Err(error) => {
+                let problem = Problem::database(&*error);
+                tracing::warn!("cannot use the database: {}", problem.detail);
+                self.health.set_deliveries(Some(&problem));
+            }
+        }
+    }
+
+    async fn cancel_attempt(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
+        let call = "select postrider.inbox_cancel_attempt($1, $2)::text";
+        let answer = loan.call(call, &[(&self.inbox.consumer(), Type::TEXT), (&id, Type::TEXT)]).await;
+        self.fallbacks.optional(answer).map(drop)
+    }
+
     /// Keeps the attempts that a session has left unfinished from being counted as crashes.
-    pub(crate) async fn cancel_notes(&self) {
-        let ids = self.liveness.noted().clone();
+    pub(crate) async fn cancel_notes(&self, is_running: impl Fn(&str) -> bool) {
+        let ids: Vec<_> = self.liveness.noted().iter().filter(|id| !is_running(id)).cloned().collect();
         if ids.is_empty() {
             return;
         }

@@ -18,6 +18,9 @@ const CONFLICTS_BEFORE_ALONE: u32 = 5;
 /// Further conflicts count as failures, so that a handler that always causes one is given up in the end.
 const FREE_CONFLICTS: u32 = 50;
 
+/// An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause.
+const FREE_LOSSES: i64 = 2;
+
 const AFTER_CONFLICT: Retry =
     Retry { first: Duration::from_millis(10), max: Duration::from_millis(500), jitter: 0.2 };
 
@@ -49,6 +52,9 @@ pub(crate) struct History {
     pub(crate) alone: bool,
     /// The number of the loop's outages when an attempt lost its connection. A further one would explain the loss.
     pub(crate) lost_at: Option<u64>,
+    /// The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
+    /// earlier failures are unknown.
+    pub(crate) losses: i64,
     pub(crate) conflicts: u32,
     pub(crate) holds: u32,
     pub(crate) outages: u32,
@@ -84,6 +90,10 @@ impl Policy {
             // The database works, so the next outage starts with a short pause.
             history.outages = 0;
         }
+        if let StepResult::Lost(_) = result {
+            history.losses += 1;
+        }
+        let may_cause_outages = history.losses > FREE_LOSSES;
         let last = &last_step.action;
         let backoff = if history.is_retry { WITHIN_RETRY } else { settings.retry };
         match result {
@@ -102,7 +112,7 @@ impl Policy {
                 Action::Wait.after(AFTER_CONFLICT.pause(history.conflicts))
             }
             // This is probably an outage. The handler is blamed if it recurs while the database works.
-            StepResult::Lost(_) if history.lost_at != Some(outages) => {
+            StepResult::Lost(_) if history.lost_at != Some(outages) && !may_cause_outages => {
                 history.lost_at = Some(outages);
                 Action::Wait.after(backoff.pause(1))
             }
@@ -117,7 +127,9 @@ impl Policy {
             StepResult::Outage(error) => {
                 history.lost_at = None;
                 history.outages = history.outages.saturating_add(1);
-                let is_excused = last.failure().is_some_and(|failure| self.outage_excuses(failure.cause));
+                let is_excused = last
+                    .failure()
+                    .is_some_and(|failure| self.outage_excuses(failure.cause, may_cause_outages));
                 let action = if is_excused { &Action::Wait } else { last };
                 action.after(backoff.pause(history.outages)).not_ready(NotReady::Database, error)
             }
@@ -133,8 +145,12 @@ impl Policy {
     }
 
     /// Returns true if the policy ignores a failure that could not be stored because of an outage.
-    fn outage_excuses(self, cause: Cause) -> bool {
-        matches!((self, cause), (_, Cause::Lost) | (Self::Parking, Cause::Failed))
+    fn outage_excuses(self, cause: Cause, may_cause_outages: bool) -> bool {
+        match cause {
+            Cause::Lost => !may_cause_outages,
+            Cause::Failed => self == Self::Parking,
+            _ => false,
+        }
     }
 }
 

@@ -61,7 +61,7 @@ impl Delivery {
         self.job.step.problem.as_ref().is_some_and(Problem::is_full)
     }
 
-    fn key(&self) -> Key {
+    pub(crate) fn key(&self) -> Key {
         self.job.event.aggregate().map_or(Key::Alone(self.tag), Key::Aggregate)
     }
 }

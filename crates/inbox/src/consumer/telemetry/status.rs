@@ -91,6 +91,14 @@ impl Health {
         self.update(|state| (state.subscription, state.deliveries) = (problem.cloned(), None));
     }
 
+    /// Notes a subscription that has begun although the database has been unusable for `lasted`.
+    pub(crate) fn set_subscribed_in_outage(&self, lasted: Duration) {
+        self.update(|state| {
+            state.deliveries = state.subscription.take();
+            state.unable = Some((Instant::now(), lasted.max(state.unable_for())));
+        });
+    }
+
     /// Sets what keeps the consumer from handling the broker's deliveries.
     pub(crate) fn set_deliveries(&self, problem: Option<&Problem>) {
         self.update(|state| state.deliveries = problem.cloned());

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-/// The time that a loop with unacknowledged messages gets for trying a new connection.
-const LAST_CHANCE: Duration = Duration::from_secs(5);
+/// The time by which a loop with messages stays longer than one without. It covers the time that an idle loop needs to
+/// notice an outage and to ask for the other consumers.
+const HEAD_START: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -52,7 +53,21 @@ pub(crate) enum Waiting {
 pub(crate) enum Verdict {
     Wait,
     Unready,
+    /// End the wait, and make the loop unready.
     Abort,
+    /// Only end the wait.
+    Discard,
+}
+
+/// What a loop knows about the other consumers of its queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Peers {
+    /// The time since a consumer last subscribed, or since this loop last gave up its subscription.
+    pub(crate) joined_ago: Duration,
+    /// The time since the loop received a redelivered message.
+    pub(crate) redelivered_ago: Duration,
+    /// Whether the queue has partitions, which have no delivery limit.
+    pub(crate) partitions: bool,
 }
 
 /// A handler or a commit is aborted only if the server has shown that no answer will come.
@@ -71,12 +86,13 @@ pub(crate) fn judge(
     let is_dead = |seen| matches!(seen, Seen::Idle | Seen::Gone) || (traffic && seen == Seen::Transferring);
     match (phase, waiting, seen.last()) {
         _ if !late => Verdict::Wait,
-        (Phase::Heartbeat, ..) => Verdict::Abort,
+        (Phase::Heartbeat, ..) => Verdict::Discard,
+        (Phase::Aborted, ..) => Verdict::Abort,
         (Phase::Handler, Waiting::Unknown, _) if confirms(seen, |seen| seen == Seen::Gone) => Verdict::Abort,
-        (Phase::Handler, Waiting::No | Waiting::Unknown, _) => Verdict::Wait,
+        (Phase::Handler, Waiting::No | Waiting::Unknown, _) | (.., Some(Seen::Working)) => Verdict::Wait,
         // The server would keep a committing session, and the next attempt would open another.
-        (Phase::Aborted, ..) | (.., Some(Seen::Committing)) => Verdict::Unready,
-        (.., Some(Seen::Working)) => Verdict::Wait,
+        (.., Some(Seen::Committing)) => Verdict::Unready,
+        (Phase::Starting, ..) if answered => Verdict::Discard,
         (Phase::Starting | Phase::Library, ..) => Verdict::Abort,
         _ if confirms(seen, is_dead) => Verdict::Abort,
         _ if answered => Verdict::Wait,
@@ -89,12 +105,22 @@ fn confirms(seen: &[Seen], is_evidence: impl Fn(Seen) -> bool) -> bool {
     matches!(*seen, [.., earlier, last] if is_evidence(earlier) && is_evidence(last))
 }
 
-/// Whether a loop that has been unable to work for so long gives up its subscription.
+/// Whether a loop has been unable to work for so long that it asks for its [`Peers`].
 ///
 /// If an outage affects all processes, those that hold no messages leave first. RabbitMQ would otherwise pass the
 /// messages on to them, which uses up a delivery.
-pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool) -> bool {
-    unable >= deadline + if holds { LAST_CHANCE } else { Duration::ZERO }
+pub(crate) fn is_overdue(unable: Duration, deadline: Duration, holds: bool) -> bool {
+    unable >= deadline + if holds { HEAD_START } else { Duration::ZERO }
+}
+
+/// Whether a loop that has been unable to work for so long gives up its subscription.
+pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool, peers: Peers) -> bool {
+    // A message that arrives this late was probably given up in the same outage, by this loop or another.
+    let was_passed_on =
+        unable.saturating_sub(peers.redelivered_ago) >= deadline && peers.redelivered_ago <= peers.joined_ago;
+    // An idle loop that has subscribed during the outage is there because nobody else was.
+    let must_stay = if holds { was_passed_on && !peers.partitions } else { peers.joined_ago < unable };
+    is_overdue(unable.min(peers.joined_ago), deadline, holds) && !must_stay
 }
 
 #[cfg(test)]
@@ -115,7 +141,8 @@ mod tests {
 
     #[test]
     fn every_wait_has_its_verdict() {
-        for case in cases("judge") {
+        // A shutdown aborts the tasks after `drain_limit`, without asking the judge.
+        for case in cases("judge").into_iter().filter(|case| case["stopping"] != true) {
             let (late, seen): (_, Vec<_>) = (case["late"] == true, field(&case, "seen").unwrap());
             let waiting = field(&case, "waiting").unwrap_or(Waiting::Yes);
             for phase in field::<Vec<_>>(&case, "phases").unwrap() {
@@ -129,8 +156,14 @@ mod tests {
     #[test]
     fn a_loop_resigns_in_time() {
         for case in cases("resign") {
-            let unable = Duration::from_secs(field(&case, "unable_s").unwrap());
-            let resigns = must_resign(unable, Duration::from_secs(35), case["holds"] == true);
+            let seconds = |name| field(&case, name).map_or(Duration::MAX, Duration::from_secs);
+            let peers = Peers {
+                joined_ago: seconds("joined_ago_s"),
+                redelivered_ago: seconds("redelivered_ago_s"),
+                partitions: case["partitions"] == true,
+            };
+            let resigns =
+                must_resign(seconds("unable_s"), Duration::from_secs(35), case["holds"] == true, peers);
             assert_eq!(case["expect"], resigns, "{}", case["name"]);
         }
     }

@@ -159,11 +159,7 @@ impl Watchdog {
         let late = state.clock.now.saturating_sub(watch.wait.since) > self.limit_of(watch);
         // Neither driver shows its traffic.
         let verdict = judge(phase, late, &watch.wait.seen, watch.waiting, false, answered);
-        let in_trouble = match verdict {
-            Verdict::Wait => false,
-            Verdict::Unready => true,
-            Verdict::Abort => !(phase == Phase::Heartbeat || (phase == Phase::Starting && answered)),
-        };
+        let in_trouble = matches!(verdict, Verdict::Unready | Verdict::Abort);
         if in_trouble {
             let is_committing = watch.wait.seen.last() == Some(&Seen::Committing);
             let detail =
@@ -173,7 +169,7 @@ impl Watchdog {
         }
         let Some(watch) = state.open.get_mut(&number) else { return };
         watch.in_trouble = in_trouble || (watch.in_trouble && watch.is_aborted);
-        if verdict == Verdict::Abort {
+        if matches!(verdict, Verdict::Abort | Verdict::Discard) {
             watch.is_aborted = true;
             watch.restart_wait(&state.clock);
             watch.alarm.notify_one();

@@ -1,14 +1,16 @@
-//! The trouble of one replica must not stop the partitions that a healthy replica could read.
+//! A loop leaves its messages to other replicas if that helps, and returns as soon as it can work.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::Direction;
-use testenv::consumer::{Message, Queue, publish};
+use testenv::consumer::{Message, Queue, Value, publish};
+use tokio::time::sleep;
 
-use crate::env::{TestEnv, aggregate, typed};
-use crate::loops::{Consumer, SHORT_TIMEOUT, Subject};
+use crate::env::{TestEnv, aggregate, message, typed};
+use crate::loops::{Consumer, DEADLINE, SHORT_TIMEOUT, Subject};
 use crate::remote_service::RemoteService;
 use crate::traffic::Traffic;
 
@@ -105,6 +107,55 @@ pub(super) async fn a_replica_without_its_database_gives_up_its_partitions(subje
     queue.expect_progress("in the replica that has returned").await?;
     queue.traffic.drain(&queue.env).await?;
     queue.env.expect_no_failure().await
+}
+
+/// The queue drops a message that is returned twice. The standby has no message that would show it the outage.
+pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject) -> Result<()> {
+    let arguments = [("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(1))];
+    let env = TestEnv::with_queue(&arguments).await?;
+    let start = async || {
+        let replica =
+            subject.parking().start_with(&env, |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await?;
+        replica.wait_status("ready").await?;
+        anyhow::Ok(replica)
+    };
+    let (active, standby) = (start().await?, start().await?);
+    for replica in [&standby, &active] {
+        replica.database.refuse().await?;
+        replica.database.cut().await?;
+    }
+    env.send([message("E-1")]).await?;
+    active.wait_status("database").await?;
+    // A loop with messages leaves 10 to 12 seconds after its deadline. This is time enough to do so twice.
+    sleep(2 * (DEADLINE + Duration::from_secs(13))).await;
+    let connections = active.broker.connections().await? + standby.broker.connections().await?;
+    ensure!(connections > 0, "the queue has no consumer");
+    standby.wait_status("database").await?;
+
+    active.database.accept().await?;
+    standby.database.accept().await?;
+    env.expect_handled("E-1").await?;
+    active.wait_status("ready").await?;
+    standby.wait_status("ready").await?;
+    env.expect_no_failure().await
+}
+
+pub(super) async fn a_loop_subscribes_again_beside_a_running_call(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let service = RemoteService::start(1).await?;
+    let consumer = subject.with_workers(2).start(&env).await?;
+    let successor = Message { headers: aggregate("slow"), ..typed("successor", "later") };
+    env.send([service.message("slow"), successor]).await?;
+    service.wait_calls(1).await?;
+
+    consumer.broker.cut().await?;
+    env.send([message("healthy")]).await?;
+    env.wait_handled(1).await?;
+    consumer.wait_status("ready").await?;
+    service.release();
+    env.expect_handled("slow healthy successor").await?;
+    assert_eq!(service.calls(), 1, "{subject:?}");
+    env.expect_no_failure().await
 }
 
 /// A replica that subscribed again before it could work would use up a delivery of each message every time.

@@ -1,7 +1,7 @@
 /** The queues that `postrider queue declare --partitions` creates. */
 
 import { randomInt } from 'node:crypto';
-import type { ChannelModel } from 'amqplib';
+import type { ChannelModel, Replies } from 'amqplib';
 import { shuffled } from '../model/waiting';
 import type { Log } from '../telemetry/log';
 
@@ -50,18 +50,24 @@ export async function checkPartitions(
   }
 }
 
-/** Returns undefined if the broker refuses to tell. A negative answer closes the channel, so this opens its own. */
+/** Returns undefined if the broker refuses to tell. */
 export async function exists(connection: ChannelModel, queue: string): Promise<boolean | undefined> {
-  const channel = await connection.createChannel();
-  channel.on('error', () => {}); // The call rejects with the same error.
   try {
-    await channel.checkQueue(queue);
+    await inspect(connection, queue);
   } catch (error) {
     const { code } = error as { code?: number };
     if (code === NOT_FOUND) return false;
     if (code === ACCESS_REFUSED) return undefined;
     throw error;
   }
-  await channel.close();
   return true;
+}
+
+/** A negative answer closes the channel, so this opens its own. */
+export async function inspect(connection: ChannelModel, queue: string): Promise<Replies.AssertQueue> {
+  const channel = await connection.createChannel();
+  channel.on('error', () => {}); // The call rejects with the same error.
+  const answer = await channel.checkQueue(queue);
+  await channel.close();
+  return answer;
 }

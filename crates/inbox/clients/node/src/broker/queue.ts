@@ -6,7 +6,7 @@ import { originalRoute } from '../handling/job';
 import { describe, type RejectedError } from '../model/errors';
 import { within } from '../model/waiting';
 import type { Log } from '../telemetry/log';
-import { checkPartitions, exists, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
+import { checkPartitions, exists, inspect, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
 import { type Receiver, Subscription } from './subscription';
 import { type Broker, parseAmqpUrls } from './url';
 
@@ -21,6 +21,9 @@ const SETUP_MS = 35_000;
 /** A smaller prefetch would make a busy partition wait for the broker after every message. */
 const PARTITION_PREFETCH_MIN = 4;
 
+/** Returns how many loops are subscribed, or null if RabbitMQ does not tell. */
+export type CountConsumers = () => Promise<number | null>;
+
 /** A queue or its partitions, and its parking queue. */
 export class Queue {
   private brokers: Broker[];
@@ -31,9 +34,9 @@ export class Queue {
 
   constructor(
     urls: string,
-    private readonly name: string,
+    readonly name: string,
     prefetch: number,
-    private readonly partitions?: number,
+    readonly partitions?: number,
   ) {
     this.brokers = parseAmqpUrls(urls);
     if (!name || !(prefetch >= 1 && prefetch <= 65535)) {
@@ -53,9 +56,16 @@ export class Queue {
     return this.brokers.flatMap(({ warnings }) => warnings);
   }
 
-  /** Subscribes until `use` ends. */
-  subscribe(log: Log, receive: Receiver, use: (subscription: Subscription) => Promise<void>): Promise<void> {
+  /** Subscribes until `use` ends. With `ifUnattended`, it does nothing unless the queue has no consumer. */
+  subscribe(
+    log: Log,
+    ifUnattended: boolean,
+    receive: Receiver,
+    use: (subscription: Subscription, count: CountConsumers) => Promise<void>,
+  ): Promise<void> {
     return this.connected(async (connection) => {
+      const count = () => this.countConsumers(connection);
+      if (ifUnattended && (await count()) !== 0) return;
       const onClose = (error?: Error) => receive(error ?? new Error('the connection was closed'));
       connection.on('close', onClose);
       let subscription: Subscription | undefined;
@@ -64,12 +74,17 @@ export class Queue {
           SETUP_MS + 1000 * (this.partitions ?? 0),
           this.start(connection, log, receive),
         );
-        await use(subscription);
+        await use(subscription, count);
       } finally {
         connection.off('close', onClose);
         await subscription?.close();
       }
     });
+  }
+
+  private async countConsumers(connection: ChannelModel): Promise<number | null> {
+    const answer = inspect(connection, this.partitions ? `${this.name}.0` : this.name);
+    return (await within(SETUP_MS, answer).catch(() => undefined))?.consumerCount ?? null;
   }
 
   private async start(connection: ChannelModel, log: Log, receive: Receiver): Promise<Subscription> {

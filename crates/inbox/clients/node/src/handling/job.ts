@@ -49,6 +49,9 @@ export class Job {
   key: unknown;
   received = performance.now();
   running = false;
+  started = 0;
+  /** Its subscription has ended, so RabbitMQ delivers the message again. */
+  returned = false;
   /** A transaction has reached the job before, so it does not join a batch. */
   tried = false;
 
@@ -65,6 +68,7 @@ export class Job {
   ) {
     this.message = asDelivered(message);
     this.history = new History(taken !== undefined);
+    this.history.losses = Number(taken?.attempt ?? 0);
   }
 
   get done(): boolean {

@@ -13,6 +13,8 @@ import type { Result } from './result';
 const CONFLICTS_BEFORE_ALONE = 5;
 /** Further conflicts count as failures, so that a handler that always causes one is given up in the end. */
 const FREE_CONFLICTS = 50;
+/** An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause. */
+const FREE_LOSSES = 2;
 
 /** What the runner does next with a message. `wait` is followed by an attempt. */
 export interface Step {
@@ -35,6 +37,11 @@ export class History {
   alone = false;
   /** How many outages the loop had seen when an attempt last lost its connection. */
   lostAfter?: number;
+  /**
+   * The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
+   * earlier failures are unknown.
+   */
+  losses = 0;
   conflicts = 0;
   holds = 0;
   outages = 0;
@@ -68,7 +75,10 @@ export abstract class Policy {
         history.alone ||= history.conflicts >= CONFLICTS_BEFORE_ALONE;
         return { action: 'wait', pauseMs: doublingMs(history.conflicts, 5000) / 10 };
       case 'lost':
-        if (history.lostAfter === this.outages) return { action: 'store', cause: result, reason: 'failed' };
+        history.losses++;
+        if (history.lostAfter === this.outages || history.losses > FREE_LOSSES) {
+          return { action: 'store', cause: result, reason: 'failed' };
+        }
         // This is probably an outage. The handler is blamed if it recurs while the database works.
         history.lostAfter = this.outages;
         return { action: 'wait', pauseMs: 100 };
@@ -80,7 +90,8 @@ export abstract class Policy {
         return repeat(last, 1000, last.problem === 'full' ? 'full' : undefined);
       case 'outage': {
         this.outages++;
-        const step: Step = this.outageExcuses(last) ? { action: 'wait' } : last;
+        const mayBeCause = last.cause?.kind === 'lost' && history.losses > FREE_LOSSES;
+        const step: Step = this.outageExcuses(last) && !mayBeCause ? { action: 'wait' } : last;
         return repeat(step, doublingMs(++history.outages, 5000), 'database');
       }
       default:

@@ -5,6 +5,7 @@ import type { Source } from '../database/source';
 import { describe, sqlstate } from '../model/errors';
 import type { Inbox } from '../model/message';
 import type { Settings } from '../model/options';
+import { untraced } from '../telemetry/tracing';
 import { Calls } from '../watchdog/calls';
 import { CrowdedError } from '../watchdog/watch';
 import { Attempt, type Handler } from './attempt';
@@ -68,6 +69,18 @@ export class Runner<T> {
     } catch (error) {
       // The next call tries again, unless the function is missing or forbidden.
       this.checkedStranded = sqlstate(error).startsWith('42');
+    }
+  }
+
+  /** Lets an idle loop notice an outage before it is given messages. It never rejects. */
+  async probe(): Promise<void> {
+    try {
+      await untraced(() => this.store.probe());
+      this.reporter.health?.clear('database');
+    } catch (error) {
+      if (error instanceof CrowdedError) return;
+      this.reporter.warn(`cannot use the database: ${describeOutage(error)}`);
+      this.reporter.health?.set('database', describeOutage(error));
     }
   }
 

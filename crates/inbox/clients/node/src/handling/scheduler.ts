@@ -14,7 +14,10 @@ export interface SchedulerOptions {
   prefetch?: number;
 }
 
-/** The jobs of one subscription, in delivery order. */
+/** After this time, a running attempt is assumed to have got past the problem of the previous one. */
+const SLOW_ATTEMPT_MS = 1000;
+
+/** The jobs of a loop, in delivery order. */
 export class Scheduler<J extends Job> {
   readonly jobs = new Set<J>();
   readonly prefetch: number;
@@ -48,16 +51,48 @@ export class Scheduler<J extends Job> {
   }
 
   /**
+   * Keeps only the unfinished jobs, each of which holds up its own redelivery and what follows that.
+   *
+   * If another process gets the redelivery, the inbox keeps the aggregate in order. Waiting for a hung call here
+   * would fill the prefetch of the next subscription.
+   */
+  endSubscription(): void {
+    const keys = new Map<unknown, symbol>();
+    for (const job of this.jobs) {
+      if (job.returned) continue;
+      if (!keys.has(job.key)) keys.set(job.key, Symbol());
+      [job.returned, job.key] = [true, keys.get(job.key)];
+    }
+    this.dropReturnedJobs();
+  }
+
+  /** Whether the current subscription has unacknowledged jobs. */
+  get holds(): boolean {
+    return [...this.jobs].some((job) => !job.returned);
+  }
+
+  /** Whether a worker could handle new messages. A slow call is no obstacle, but a problem is. */
+  get canSubscribe(): boolean {
+    const longAgo = performance.now() - SLOW_ATTEMPT_MS;
+    const isSlow = (job: J) => job.running && job.step.action === 'wait' && job.started <= longAgo;
+    return this.hasFreeWorker && [...this.jobs].every((job) => !job.step.problem || isSlow(job));
+  }
+
+  private get hasFreeWorker(): boolean {
+    return !this.exclusive && this.running + 1 <= this.workers;
+  }
+
+  /**
    * Forgets the jobs of an ended subscription, which RabbitMQ delivers again.
    *
    * A job stays while it is running or has something to record. It also stays during a problem, so that the loop
    * subscribes again only when it can work, and an outage uses up one delivery.
    */
-  dropReturnedJobs(): void {
+  private dropReturnedJobs(): void {
     const dropped = new Set();
     for (const job of this.jobs) {
       const isUnfinished = job.step.problem || job.step.action !== 'wait' || job.noted;
-      if (job.running || (isUnfinished && !dropped.has(job.key))) continue;
+      if (job.running || !job.returned || (isUnfinished && !dropped.has(job.key))) continue;
       dropped.add(job.key);
       this.jobs.delete(job);
     }
@@ -66,13 +101,15 @@ export class Scheduler<J extends Job> {
 
   /** Returns the jobs for one transaction, or the milliseconds after which there may be some. */
   take(): J[] | number {
-    if (this.exclusive || this.running + 1 > this.workers) return Infinity;
+    if (!this.hasFreeWorker) return Infinity;
     const now = performance.now();
     if (this.outages > 0 && now < this.pausedUntil) return this.pausedUntil - now;
     const batch: J[] = [];
-    const blocked = new Set();
+    const [blocked, returned] = [new Set(), new Set()];
     let wake = Infinity;
     for (const job of this.jobs) {
+      if (job.returned) returned.add(job.message.id);
+      else if (returned.has(job.message.id)) blocked.add(job.key);
       if (blocked.has(job.key)) continue;
       if (this.full && job.step.action !== 'store') {
         blocked.add(job.key);
@@ -107,7 +144,10 @@ export class Scheduler<J extends Job> {
     } else if (first.result.kind !== 'parked' && first.result.kind !== 'unparkable') {
       this.outages = 0; // Parking says nothing about the database.
     }
-    return jobs.filter((job) => job.done && this.jobs.delete(job));
+    const settled = jobs.filter((job) => job.done && this.jobs.delete(job));
+    if (!first.returned) return settled;
+    this.dropReturnedJobs();
+    return [];
   }
 
   private pause(): void {
@@ -117,7 +157,7 @@ export class Scheduler<J extends Job> {
   private start(jobs: J[]): J[] {
     if (this.outages > 0) this.pause();
     this.running++;
-    for (const job of jobs) [job.running, this.exclusive] = [true, job.alone];
+    for (const job of jobs) [job.running, job.started, this.exclusive] = [true, performance.now(), job.alone];
     return jobs;
   }
 }

@@ -1,5 +1,6 @@
 /** What a consumer writes about a message outside the handler's transaction. */
 
+import { randomUUID } from 'node:crypto';
 import { isAboutTheMessage } from '../database/errors';
 import type { Statement } from '../database/sql';
 import { describe } from '../model/errors';
@@ -55,9 +56,21 @@ export abstract class Store<T> {
 
   async cancelNote(job: Job): Promise<void> {
     if (!job.noted) return;
-    const key = [this.inbox.consumer, job.message.id, this.inbox.source ?? ''];
-    await this.calls.call(['select postrider.inbox_cancel_attempt($1::text, $2::text, $3::text)::text', key]);
+    await this.cancelAttempt(job.message.id);
     job.noted = false;
+  }
+
+  /** Rejects unless the inbox is usable. Unlike a trial claim, this writes nothing. */
+  async probe(): Promise<void> {
+    await this.calls.fallbacks.optional('inbox_cancel_attempt', this.cancelAttempt(randomUUID()));
+  }
+
+  private cancelAttempt(id: string): Promise<string> {
+    const key = [this.inbox.consumer, id, this.inbox.source ?? ''];
+    return this.calls.call([
+      'select postrider.inbox_cancel_attempt($1::text, $2::text, $3::text)::text',
+      key,
+    ]);
   }
 
   /** Keeps the next number from becoming the aggregate's baseline, which would make this message stale. */

@@ -18,7 +18,8 @@ export type Seen = 'working' | 'committing' | 'idle' | 'transferring' | 'gone' |
 /** Whether a handler is waiting for the database. */
 export type Waiting = 'yes' | 'no' | 'unknown';
 
-export type Verdict = 'wait' | 'unready' | 'abort';
+/** `abort` also makes the loop unready, while `discard` only ends the wait. */
+export type Verdict = 'wait' | 'unready' | 'abort' | 'discard';
 
 export interface Situation {
   phase: Phase;
@@ -31,25 +32,42 @@ export interface Situation {
   traffic: boolean;
   /** Whether the database has recently answered other transactions of the loop. */
   answered: boolean;
+  stopping: boolean;
 }
 
-/** The time that a loop with unacknowledged messages gets for trying a new connection. */
-const LAST_CHANCE_MS = 5000;
+/** What a loop knows about the other consumers of its queue. */
+export interface Peers {
+  /** The time since a consumer last subscribed, or since this loop last gave up its subscription. */
+  joinedAgoMs: number;
+  /** The time since the loop received a redelivered message. */
+  redeliveredAgoMs: number;
+  /** Whether the queue has partitions, which have no delivery limit. */
+  partitions: boolean;
+}
 
-/** A handler or a commit is aborted only if the server has shown that no answer will come. */
-export function judge({ phase, late, seen, waiting, traffic, answered }: Situation): Verdict {
+/**
+ * The time by which a loop with messages stays longer than one without. It covers the time that an idle loop needs
+ * to notice an outage and to ask for the other consumers.
+ */
+const HEAD_START_MS = 10_000;
+
+/** Until a shutdown, a handler or a commit is aborted only if the server shows that no answer will come. */
+export function judge({ phase, late, seen, waiting, traffic, answered, stopping }: Situation): Verdict {
   if (!late) return 'wait';
-  if (phase === 'heartbeat') return 'abort';
-  if (phase === 'aborted') return 'unready';
+  if (phase === 'heartbeat') return 'discard';
+  if (phase === 'aborted') return 'abort';
   if (phase === 'handler' && waiting !== 'yes') {
     return waiting === 'unknown' && confirms(seen, ['gone']) ? 'abort' : 'wait';
   }
   if (seen.at(-1) === 'working') return 'wait';
+  // A shutdown can leave a session behind, because no other attempt will replace it.
+  const overdue = stopping ? 'abort' : 'unready';
   // The server would keep the session, and the next attempt would open another.
-  if (seen.at(-1) === 'committing') return 'unready';
+  if (seen.at(-1) === 'committing') return overdue;
+  if (phase === 'starting' && answered) return 'discard';
   if (phase === 'starting' || phase === 'library') return 'abort';
   if (confirms(seen, traffic ? ['idle', 'gone', 'transferring'] : ['idle', 'gone'])) return 'abort';
-  return answered ? 'wait' : 'unready';
+  return answered ? 'wait' : overdue;
 }
 
 /** One heartbeat is not enough, because the answer may have been on its way just then. */
@@ -58,11 +76,21 @@ function confirms(seen: Seen[], evidence: Seen[]): boolean {
 }
 
 /**
- * Whether a loop that has been unable to work for so long gives up its subscription.
+ * Whether a loop has been unable to work for so long that it asks for its `Peers`.
  *
  * If an outage affects all processes, those that hold no messages leave first. RabbitMQ would otherwise pass the
  * messages on to them, which uses up a delivery.
  */
-export function mustResign(unableMs: number, deadlineMs: number, holds: boolean): boolean {
-  return unableMs >= deadlineMs + (holds ? LAST_CHANCE_MS : 0);
+export function isOverdue(unableMs: number, deadlineMs: number, holds: boolean): boolean {
+  return unableMs >= deadlineMs + (holds ? HEAD_START_MS : 0);
+}
+
+/** Whether a loop that has been unable to work for so long gives up its subscription. */
+export function mustResign(unableMs: number, deadlineMs: number, holds: boolean, peers: Peers): boolean {
+  const { joinedAgoMs, redeliveredAgoMs, partitions } = peers;
+  // A message that arrives this late was probably given up in the same outage, by this loop or another.
+  const wasPassedOn = unableMs - redeliveredAgoMs >= deadlineMs && redeliveredAgoMs <= joinedAgoMs;
+  // An idle loop that has subscribed during the outage is there because nobody else was.
+  const mustStay = holds ? wasPassedOn && !partitions : joinedAgoMs < unableMs;
+  return isOverdue(Math.min(unableMs, joinedAgoMs), deadlineMs, holds) && !mustStay;
 }

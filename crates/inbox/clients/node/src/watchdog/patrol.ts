@@ -8,7 +8,7 @@ import { isRefusal, isStandby } from '../database/errors';
 import type { Source } from '../database/source';
 import { describe } from '../model/errors';
 import type { HasHealth } from '../telemetry/status';
-import { judge, mustResign, type Phase } from './judge';
+import { isOverdue, judge, type Phase } from './judge';
 import { Clock, CrowdedError, DeadlineError, Watch } from './watch';
 
 const TICK_MS = 250;
@@ -37,7 +37,7 @@ export type Work<T> = (transaction: T, watch: Watch) => Promise<void>;
 export class Watchdog<T> {
   /** The numbers of aborted transactions, whose sessions may still hold locks. */
   readonly abandoned = new Set<number>();
-  private readonly deadlineMs: number;
+  readonly deadlineMs: number;
   private readonly clock = new Clock();
   private readonly open = new Set<Watch>();
   private timer?: NodeJS.Timeout;
@@ -101,11 +101,11 @@ export class Watchdog<T> {
     if (this.isInTrouble) throw new DeadlineError(`${OVERDUE}, so the queue is left to other consumers`);
   }
 
-  /** Returns why a loop must give up its subscription, if it must. `holds` is whether it has any deliveries. */
-  reasonToResign(holds: boolean): DeadlineError | undefined {
-    const { health } = this.reporter;
-    if (!health || !mustResign(health.unableMs, this.deadlineMs, holds)) return undefined;
-    return new DeadlineError('the database cannot be used, so the queue is left to other consumers');
+  /** Keeps a loop from subscribing while a part of it has been unable to work for the deadline. */
+  throwIfUnable(): void {
+    if (isOverdue(this.reporter.health?.unableMs ?? 0, this.deadlineMs, false)) {
+      throw new DeadlineError('the database cannot be used, so the queue is left to other consumers');
+    }
   }
 
   /** Ends the heartbeats, which must not open a connection after the pool was closed. */
@@ -166,14 +166,12 @@ export class Watchdog<T> {
       watch.wait,
     ];
     const late = watch.waitedMs > (watch.isAborted ? GRACE_MS : watch.deadlineMs);
-    let verdict = judge({ phase, late, seen, waiting, traffic: watch.connection !== undefined, answered });
-    // A shutdown does not wait for evidence.
-    if (late && this.signal?.aborted && !watch.isAborted) verdict = 'abort';
-    const isCrowded = phase === 'starting' && answered;
+    const [traffic, stopping] = [watch.connection !== undefined, this.signal?.aborted === true];
+    const verdict = judge({ phase, late, seen, waiting, traffic, answered, stopping });
     if (verdict === 'unready') this.report(watch, seen.at(-1) === 'committing' ? NO_STANDBY : OVERDUE);
-    else if (verdict === 'abort' && phase !== 'heartbeat' && !isCrowded) this.report(watch, silence(watch));
+    else if (verdict === 'abort') this.report(watch, silence(watch));
     else if (phase !== 'aborted') watch.isInTrouble &&= watch.isAborted && !answered;
-    if (verdict === 'abort') this.abort(watch);
+    if (verdict === 'abort' || verdict === 'discard') this.abort(watch);
   }
 
   private phaseOf({ isHeartbeat, isAborted, phase }: Watch): Phase {
@@ -194,8 +192,8 @@ export class Watchdog<T> {
 
   private abort(watch: Watch): void {
     if (watch.isAborted) {
-      // Closing the socket has not ended the wait. No handler is running, so the caller can go on.
-      watch.abandon(watch.failure);
+      // Closing the socket has not ended the wait. The caller can go on if no handler has started.
+      if (watch.isHeartbeat || watch.phase === 'starting') watch.abandon(watch.failure);
       return;
     }
     if (watch.isConnected && !watch.isHeartbeat && this.abandoned.size < MOST_ABANDONED) {

@@ -19,6 +19,7 @@ class Partitions:
     def __init__(self, queue: str, count: int | None, defers: bool) -> None:
         self._queue = queue
         self._count = count
+        self.exist = count is not None
         self._warn_once = WarnOnce()
         #: The name of each queue, and the arguments of its subscription.
         self.subscriptions: dict[str, dict[str, int]] = {queue: {}}
@@ -61,6 +62,11 @@ class Partitions:
                 problem = "exists too" if exists else "does not exist"
                 raise LookupError(f"partitions is {count}, but the queue {name} {problem}: {_FIX}")
 
+    def count_consumers(self, connection: Any) -> int | None:
+        """Returns how many loops are subscribed, or None if RabbitMQ does not tell."""
+        answer = _declare(connection, next(iter(self.subscriptions)))
+        return None if isinstance(answer, ChannelClosedByBroker) else int(answer.method.consumer_count)
+
     def explain_missing(self, connection: Any) -> None:
         """Raises if the queue is missing because it was declared with partitions."""
         if not self._count and _exists(connection, f"{self._queue}.0"):
@@ -69,14 +75,21 @@ class Partitions:
 
 def _exists(connection: Any, queue: str) -> bool | None:
     """Returns None if the user may not ask."""
+    answer = _declare(connection, queue)
+    if isinstance(answer, ChannelClosedByBroker):
+        return False if answer.reply_code == NOT_FOUND else None
+    return True
+
+
+def _declare(connection: Any, queue: str) -> Any:
+    """Returns the answer to a passive declaration, or the error for a missing or forbidden queue."""
     try:
         with connection.channel() as channel:
-            channel.queue_declare(queue, passive=True)
+            return channel.queue_declare(queue, passive=True)
     except ChannelClosedByBroker as error:
         if error.reply_code not in (NOT_FOUND, ACCESS_REFUSED):
             raise
         # Recent versions of pika raise the same error once more.
         with suppress(ChannelClosedByBroker):
             connection.process_data_events()
-        return False if error.reply_code == NOT_FOUND else None
-    return True
+        return error

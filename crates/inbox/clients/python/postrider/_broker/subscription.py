@@ -2,8 +2,10 @@
 
 import copy
 import math
+import re
 import threading
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +22,7 @@ from .._model import Message, describe, with_original_route
 from .._telemetry.log import log
 from .._telemetry.status import SUBSCRIPTION, Status
 from .acknowledgements import LONGEST_WAIT, Acknowledgements
+from .handover import LEFT, LeftError
 from .partitions import Partitions
 from .url import brokers
 
@@ -27,6 +30,8 @@ from .url import brokers
 _NO_TIMEOUT = 365 * 24 * 3600 * 1000
 #: The seconds for subscribing or parking. A queue without a quorum can be silent while heartbeats continue.
 _DEADLINE = 35
+#: The seconds after which RabbitMQ no longer counts the consumers that have just left.
+_DEPARTURE = 1
 
 
 @dataclass(frozen=True)
@@ -55,6 +60,9 @@ class Queue:
 
     def connect(self) -> pika.BlockingConnection:
         """Tries each broker, beginning with the one that worked last."""
+        # pika deprecates its blocking connection, which a program can do nothing about. The filter covers
+        # only this module's calls, and is renewed because a program can replace the filters at any time.
+        warnings.filterwarnings("ignore", category=DeprecationWarning, module=f"{re.escape(__name__)}$")
         brokers = self._brokers
         for index, parameters in enumerate(brokers[:-1]):
             try:
@@ -100,7 +108,8 @@ class Subscription:
     """Consumes on a background thread, so that heartbeats continue while a handler runs.
 
     The thread passes each delivery to `receive`, and finally the error that ended the subscription. It calls
-    `check` several times a second, which can end the subscription by raising.
+    `check` several times a second with a function that counts the queue's consumers, and `check` can end the
+    subscription by raising. With `if_unattended`, it subscribes only if the queue has no consumer.
     """
 
     def __init__(
@@ -109,9 +118,11 @@ class Subscription:
         spare: int,
         receive: Callable[[Job | Exception], object],
         status: Status,
-        check: Callable[[], None],
+        check: Callable[[Callable[[], int | None]], None],
+        if_unattended: bool,
     ) -> None:
         self._check = check
+        self._if_unattended = if_unattended
         self._acknowledgements = Acknowledgements(queue.prefetch, spare)
         self._lock = threading.Lock()
         self._queue = queue
@@ -154,6 +165,8 @@ class Subscription:
 
     def _run(self) -> None:
         try:
+            if self._if_unattended and self._closing.wait(_DEPARTURE):
+                return
             # When its consumer timeout expires, RabbitMQ 4.3 gives only the oldest messages to the next
             # consumer, which then overtakes the others.
             arguments = {"x-consumer-timeout": _NO_TIMEOUT} if self._queue.prefetch > 1 else {}
@@ -161,7 +174,10 @@ class Subscription:
                 self._connect_and_consume({})
         except Exception as error:
             if not self._closing.is_set():
-                self._status._set(SUBSCRIPTION, "broker", describe(error))
+                if isinstance(error, LeftError):
+                    self._status._set(SUBSCRIPTION, "starting", LEFT)
+                else:
+                    self._status._set(SUBSCRIPTION, "broker", describe(error))
                 self._receive(error)
 
     def _connect_and_consume(self, arguments: dict[str, Any]) -> bool:
@@ -190,6 +206,8 @@ class Subscription:
             self._receive(Job(with_original_route(message), Delivery(method, properties)))
 
         deadline, partitions = _start_deadline(connection), self._queue.partitions
+        if self._if_unattended and partitions.count_consumers(connection) != 0:
+            raise LeftError(LEFT)
         partitions.check(connection)
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
@@ -210,12 +228,19 @@ class Subscription:
             connection.process_data_events(time_limit=max(0, min(remaining, LONGEST_WAIT)))
             if not channel.is_open or len(channel.consumer_tags) < len(partitions.subscriptions):
                 raise ConnectionError("RabbitMQ closed the channel or cancelled the consumer")
-            self._check()
+            self._check(lambda: self._count_consumers(connection))
         self._send()
         # The answer shows that the broker has read the acknowledgements before the connection is dropped.
         _start_deadline(connection, 2)
         channel.basic_qos(prefetch_count=self._queue.prefetch)
         return True
+
+    def _count_consumers(self, connection: pika.BlockingConnection) -> int | None:
+        deadline = _start_deadline(connection)
+        count = self._queue.partitions.count_consumers(connection)
+        connection._impl.ioloop.remove_timeout(deadline)
+        connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
+        return count
 
 
 def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:

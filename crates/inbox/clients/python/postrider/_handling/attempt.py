@@ -66,6 +66,8 @@ class Attempt:
                 job.sequence = job.sequence or sql.sequence(self._inbox, job.message)
         try:
             results = await self._handle(jobs, handler)
+        except Warning:
+            raise  # The program treats warnings as errors, and a driver's warning is not an outage.
         except Exception as error:
             is_contended = errors.is_timeout(error) and await self._accepts_other_messages()
             results = [(first, Result("contended", _CONTENDED) if is_contended else _before_handler(error))]
@@ -80,6 +82,11 @@ class Attempt:
         for job in jobs:
             job.seconds = seconds
         return results
+
+    async def note_crash(self, job: Job) -> None:
+        """Makes the message's next delivery find that its last attempt has ended the process."""
+        with suppress(Exception):
+            await self._store.note_start(job, self._claim_of(job), alone=True)
 
     async def _accepts_other_messages(self) -> bool:
         """Tells a lock on one message from a locked table or an overloaded server."""
@@ -114,7 +121,7 @@ class Attempt:
             if await self._transact(first, claim, record, work, take_turn):
                 return record.claimed
         except Exception as error:
-            if isinstance(error, DeadlineError) and not record.was_ended:
+            if isinstance(error, DeadlineError) and not (record.was_ended or record.exit):
                 raise
             if record.failure is None:
                 match record.suspect:
@@ -124,6 +131,8 @@ class Attempt:
                         self._split(describe(error), errors.is_conflict(error))
                     case "handler":
                         record.fail(first, error, "lost" if errors.is_connection_error(error) else "open")
+        if record.exit:
+            return [record.exit]
         # A handler can give up because the loop is stopping.
         if record.failure is None or (is_stopping() and not record.was_ended):
             return []

@@ -33,7 +33,7 @@ class Job:
 
         # The runner keeps the last result, and the policy's decision about it.
         self.result = _NO_RESULT
-        self.history = History(is_retry=taken is not None)
+        self.history = History(is_retry=True, losses=taken.attempt) if taken else History()
         self.step = _FIRST_STEP
         #: The earliest time of the step.
         self.due = 0.0
@@ -44,8 +44,11 @@ class Job:
         self.key: object = None
         self.received = time.monotonic()
         self.running = False
+        self.started = 0.0
         #: A transaction has reached the job before, so it does not join a batch.
         self.tried = False
+        #: Its subscription has ended, so RabbitMQ delivers the message again.
+        self.returned = False
 
         # The store remembers what it has written, which saves round trips.
         #: The inbox has a note that an attempt has started.

@@ -14,6 +14,8 @@ from .result import Result
 _CONFLICTS_BEFORE_ALONE = 5
 #: Further conflicts count as failures, so that a handler that always causes one is given up in the end.
 _FREE_CONFLICTS = 50
+#: An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause.
+_FREE_LOSSES = 2
 
 Problem = Literal["database", "parking", "full"]
 
@@ -47,6 +49,9 @@ class History:
     alone: bool = False
     #: How many outages the loop had seen when an attempt last lost its connection.
     lost_after: int | None = None
+    #: The attempts that have lost their connection. A retry starts with its own number, because the reasons
+    #: of the earlier failures are unknown.
+    losses: int = 0
     conflicts: int = 0
     outages: int = 0
     holds: int = 0
@@ -75,11 +80,14 @@ class Policy(ABC):
                 history.conflicts += 1
                 history.alone |= history.conflicts >= _CONFLICTS_BEFORE_ALONE
                 return Step("wait", pause=doubling(history.conflicts, 5) / 10)
-            case "lost" if history.lost_after != self._outages:
+            case "lost":
+                history.losses += 1
+                if history.lost_after == self._outages or history.losses > _FREE_LOSSES:
+                    return Step("store", result, "failed")
                 # This is probably an outage. The handler is blamed if it recurs while the database works.
                 history.lost_after = self._outages
                 return Step("wait", pause=0.1)
-            case "failed" | "conflict" | "lost":
+            case "failed" | "conflict":
                 return Step("store", result, "failed")
             case "poison":
                 return Step("store", result, "poison")
@@ -88,7 +96,8 @@ class Policy(ABC):
             case "outage":
                 self._outages += 1
                 history.outages += 1
-                step = Step("wait") if self._outage_excuses(last) else last
+                may_be_cause = last.cause.kind == "lost" and history.losses > _FREE_LOSSES
+                step = Step("wait") if self._outage_excuses(last) and not may_be_cause else last
                 return step.repeat(doubling(history.outages, 5), "database")
         return self._set_aside(last, history, result, now)
 

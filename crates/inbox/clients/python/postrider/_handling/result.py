@@ -3,7 +3,7 @@
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from .._model import EarlyError, MismatchError, PoisonError, RejectedError
+from .._model import EarlyError, MismatchError, PoisonError, RejectedError, asks_to_exit
 
 Kind = Literal[
     # An attempt has committed, with this verdict.
@@ -53,6 +53,11 @@ class Result(NamedTuple):
     #: The failures that the inbox has counted.
     attempts: int = 0
     first_failed_at: datetime | None = None
+
+    @property
+    def exit(self) -> BaseException | None:
+        """The handler's error, if it asks the program to exit."""
+        return self.error if self.error is not None and asks_to_exit(self.error) else None
 
     def as_rejection(self) -> RejectedError:
         """The error for a message that is parked because of this result."""

@@ -10,6 +10,7 @@ from datetime import timedelta
 from .._database import errors
 from .._database.adapters import AsyncDatabase
 from .._model import Inbox, Limits, OnOutcome, describe
+from .._telemetry import tracing
 from .._telemetry.log import log
 from .._watchdog.calls import Calls
 from .._watchdog.runtime import Runtime
@@ -61,7 +62,7 @@ class Runner:
         """Raises unless the loop can work."""
         await self.check(is_partitioned)
         # The search for retries may not have recovered yet. The subscription would then end at once.
-        self.calls.watchdog.raise_if_unable(holds=False)
+        self.calls.watchdog.raise_if_unable()
 
     async def check(self, is_partitioned: bool = False) -> None:
         """Raises unless the database is usable."""
@@ -78,21 +79,44 @@ class Runner:
         self.reporter.status._clear(self)
         await self.startup.warn_of_stranded()
 
+    async def probe(self) -> None:
+        """Lets an idle loop notice an outage before it is given messages."""
+        try:
+            with tracing.suppressed():
+                await self.store.probe()
+        except CrowdedError:
+            pass
+        except Exception as error:
+            log.warning("cannot use the database: %s", errors.explain(error))
+            self.reporter.status._set(self.reporter, "database", errors.explain(error))
+        else:
+            self.reporter.database_works()
+
     async def advance(self, jobs: list[Job], handler: AnyHandler, park: Park | None = None) -> None:
         """Performs the first job's steps until it is done or has to pause. The others share its attempt.
 
         A later job is stored or parked only in its own turn. It would otherwise overtake the earlier
         messages of its aggregate, which were rolled back with it.
+
+        If a handler's error asks the program to exit, it is recorded like any other, and then raised.
         """
-        job = jobs[0]
+        job, exit_request = jobs[0], None
         job.tried = True
         if job.step.action == "wait":
             for reached, result in await self._attempt_in_turn(jobs, handler):
                 self.decide(reached, result, time.monotonic())
+                exit_request = result.exit
+                # The job gets no turn of its own, so it is stored now unless it would overtake another.
+                if exit_request and all(it.key != reached.key for it in jobs[: jobs.index(reached)]):
+                    job = reached
         if job.step.action == "store":
             self.decide(job, await self._save(job), time.monotonic())
         if job.step.action == "park":
             self.decide(job, await self._park(job, park), time.monotonic())
+        if exit_request:
+            if job.result.kind == "rejected":
+                await self.attempt.note_crash(job)  # The caller learns of the rejection at the next delivery.
+            raise exit_request
 
     def decide(self, job: Job, result: Result, now: float) -> None:
         """Asks the policy for the job's next step, and reports the result."""

@@ -6,9 +6,12 @@ import time
 from .backoff import backoff
 from .job import Job
 
+#: The seconds after which a running attempt is assumed to have got past the problem of the previous one.
+_SLOW_ATTEMPT = 1
+
 
 class Scheduler:
-    """The jobs of one subscription, in delivery order."""
+    """The jobs of a loop, in delivery order."""
 
     def __init__(
         self, workers: int, batch_size: int, batch_wait: float, prefetch: int | None, defers: bool = False
@@ -23,8 +26,6 @@ class Scheduler:
         #: The part of the prefetch that is left when every worker has a full batch.
         self.spare = prefetch - workers * batch_size
         self.jobs: list[Job] = []
-        #: Why the subscription ended.
-        self.error: Exception | None = None
         self._batch_size = min(batch_size, prefetch)
         self._batch_wait = batch_wait
         self._running = 0
@@ -35,21 +36,40 @@ class Scheduler:
         self._outages = 0
         self._paused_until = 0.0
 
-    def receive(self, item: Job | Exception) -> None:
-        if isinstance(item, Exception):
-            self.error = item
-            self._drop_returned_jobs()
-            return
-        kind, key = (item.message.headers.get(name) for name in ("aggregate_type", "aggregate_id"))
+    def add(self, job: Job) -> None:
+        kind, key = (job.message.headers.get(name) for name in ("aggregate_type", "aggregate_id"))
         if kind is not None and key is not None:
-            item.key = (str(kind), str(key))
+            job.key = (str(kind), str(key))
         elif self.workers > 1:
-            item.key = object()
-        self.jobs.append(item)
+            job.key = object()
+        self.jobs.append(job)
+
+    def end_subscription(self) -> None:
+        """Keeps only the unfinished jobs, each of which holds up its own redelivery and what follows that.
+
+        If another process gets the redelivery, the inbox keeps the aggregate in order. Waiting for a hung
+        call here would fill the prefetch of the next subscription.
+        """
+        subscription = object()
+        for job in self.jobs:
+            if not job.returned:
+                job.returned, job.key = True, (subscription, job.key)
+        self._drop_returned_jobs()
 
     @property
-    def finished(self) -> bool:
-        return self.error is not None and not self.jobs
+    def holds(self) -> bool:
+        """Whether the current subscription has unacknowledged jobs."""
+        return any(not job.returned for job in list(self.jobs))
+
+    @property
+    def can_subscribe(self) -> bool:
+        """Whether a free worker could handle new messages. A slow call is no obstacle, but a problem is."""
+        long_ago = time.monotonic() - _SLOW_ATTEMPT
+        return not self._exclusive and all(
+            job.running and job.step.action == "wait" and job.started <= long_ago
+            for job in self.jobs
+            if job.step.problem
+        )
 
     def take(self) -> list[Job] | float:
         """Returns the jobs for one transaction, or the seconds after which there may be some."""
@@ -60,7 +80,12 @@ class Scheduler:
             return self._paused_until - now
         batch: list[Job] = []
         blocked: set[object] = set()
+        returned: set[str] = set()
         for job in self._full or self.jobs:
+            if job.returned:
+                returned.add(job.message.id)
+            elif job.message.id in returned:
+                blocked.add(job.key)
             if job.key in blocked:
                 continue
             if job.running or job.due > now:
@@ -97,8 +122,9 @@ class Scheduler:
         settled = [job for job in jobs if job.done]
         for job in settled:
             self.jobs.remove(job)
-        if self.error:
+        if jobs[0].returned:
             self._drop_returned_jobs()
+            return []
         return settled
 
     def _drop_returned_jobs(self) -> None:
@@ -111,7 +137,7 @@ class Scheduler:
         kept = []
         for job in self.jobs:
             is_unfinished = job.step.problem or job.step.action != "wait" or job.noted
-            if job.running or (is_unfinished and job.key not in dropped):
+            if job.running or not job.returned or (is_unfinished and job.key not in dropped):
                 kept.append(job)
             else:
                 dropped.add(job.key)
@@ -128,5 +154,5 @@ class Scheduler:
         self._running += 1
         self._exclusive = jobs[0].alone
         for job in jobs:
-            job.running = True
+            job.running, job.started = True, time.monotonic()
         return jobs

@@ -3,9 +3,10 @@
 from abc import ABC, abstractmethod
 from datetime import datetime, timezone
 from typing import ClassVar
+from uuid import uuid4
 
 from .._database import errors, sql
-from .._model import Inbox, is_text
+from .._model import Inbox, Message, is_text
 from .._watchdog.calls import Calls
 from .job import Job
 from .result import Result
@@ -45,6 +46,11 @@ class Store(ABC):
         if job.noted:
             await self._calls.call(sql.cancel_attempt(self._inbox, job.message))
             job.noted = False
+
+    async def probe(self) -> None:
+        """Raises unless the inbox is usable. Unlike a trial claim, this writes nothing."""
+        with self._calls.fallbacks.optional("inbox_cancel_attempt"):
+            await self._calls.call(sql.cancel_attempt(self._inbox, Message(str(uuid4()), b"")))
 
     async def set_baseline(self, job: Job) -> None:
         """Keeps the next number from becoming the aggregate's baseline, which would make this one stale."""

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from psycopg import AsyncConnection, Connection
 
 from .._database import errors, sql
-from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached
+from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
 from .._watchdog.watch import Watch
 from .job import Job
 from .reporter import Reporter
@@ -59,6 +59,11 @@ class Record:
             result = Result("conflict" if errors.is_conflict(error) else "failed", text, error)
         self.failure = job, result
 
+    @property
+    def exit(self) -> tuple[Job, Result] | None:
+        """The failure, if it also asks the program to exit. Nothing may then hide it."""
+        return self.failure if self.failure and self.failure[1].exit else None
+
 
 async def handle_all(
     watch: Watch,
@@ -106,10 +111,10 @@ async def handle_all(
         await watch.fetch(sql.RELEASE_GUARD_AND_COMMIT if commits else sql.RELEASE_GUARD, ())
     except BaseException as error:
         watch.begin("library")
-        if asks_to_exit(error) or not (in_handler or isinstance(error, Exception)):
+        if is_standard_exit(error) or not (in_handler or isinstance(error, Exception)):
             raise
-        # A handler can raise the cancellation of another task, which is an ordinary failure.
-        if isinstance(error, asyncio.CancelledError) and is_stopping():
+        # Until a shutdown, the cancellation of another task and a program's own request to exit are failures.
+        if (isinstance(error, asyncio.CancelledError) or asks_to_exit(error)) and is_stopping():
             raise
         # The statement after a handler fails like this if the handler has broken or ended the transaction.
         blamed = in_handler or errors.sqlstate(error) in ("", "25P02", "34000")

@@ -4,7 +4,7 @@ The libraries of all languages are tested against the same cases, in crates/inbo
 """
 
 from collections.abc import Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
 Phase = Literal[
     "starting",  # The library waits for a connection, or for the first answer on it.
@@ -21,16 +21,24 @@ Seen = Literal["working", "committing", "idle", "transferring", "gone", "unknown
 #: Whether a handler is waiting for the database.
 Waiting = Literal["yes", "no", "unknown"]
 
-Verdict = Literal["wait", "unready", "abort"]
+#: "abort" also makes the loop unready, while "discard" only ends the wait.
+Verdict = Literal["wait", "unready", "abort", "discard"]
 
-#: The seconds that a loop with unacknowledged messages gets for trying a new connection.
-_LAST_CHANCE = 5
+#: The seconds by which a loop with messages stays longer than one without. They cover the time that an idle
+#: loop needs to notice an outage and to ask for the other consumers.
+_HEAD_START = 10
 
 
 def judge(
-    phase: Phase, late: bool, seen: Sequence[Seen], waiting: Waiting, traffic: bool, answered: bool
+    phase: Phase,
+    late: bool,
+    seen: Sequence[Seen],
+    waiting: Waiting,
+    traffic: bool,
+    answered: bool,
+    stopping: bool,
 ) -> Verdict:
-    """A handler or a commit is aborted only if the server has shown that no answer will come.
+    """Until a shutdown, a handler or a commit is aborted only if the server shows that no answer will come.
 
     `late` means that the connection has shown no sign of life for the whole deadline, and `seen` has the
     observations since the last sign. `traffic` is whether the driver would show bytes that move during a
@@ -39,19 +47,21 @@ def judge(
     if not late:
         return "wait"
     if phase in ("heartbeat", "aborted"):
-        return "abort" if phase == "heartbeat" else "unready"
+        return "discard" if phase == "heartbeat" else "abort"
     if phase == "handler" and waiting != "yes":
         return "abort" if waiting == "unknown" and _confirms(seen, {"gone"}) else "wait"
     if seen and seen[-1] == "working":
         return "wait"
+    # A shutdown can leave a session behind, because no other attempt will replace it.
+    overdue: Verdict = "abort" if stopping else "unready"
     if seen and seen[-1] == "committing":
         # The server would keep the session, and the next attempt would open another.
-        return "unready"
+        return overdue
     if phase in ("starting", "library"):
-        return "abort"
+        return "discard" if phase == "starting" and answered else "abort"
     if _confirms(seen, {"idle", "gone", "transferring"} if traffic else {"idle", "gone"}):
         return "abort"
-    return "wait" if answered else "unready"
+    return "wait" if answered else overdue
 
 
 def _confirms(seen: Sequence[Seen], evidence: set[Seen]) -> bool:
@@ -59,10 +69,30 @@ def _confirms(seen: Sequence[Seen], evidence: set[Seen]) -> bool:
     return len(seen) >= 2 and evidence.issuperset(seen[-2:])
 
 
-def must_resign(unable: float, deadline: float, holds: bool) -> bool:
-    """Whether a loop that has been unable to work for so many seconds gives up its subscription.
+class Peers(NamedTuple):
+    """What a loop knows about the other consumers of its queue. Times are in seconds."""
+
+    #: The time since a consumer last subscribed, or since this loop last gave up its subscription.
+    joined_ago: float
+    #: The time since the loop received a redelivered message.
+    redelivered_ago: float
+    #: Whether the queue has partitions, which have no delivery limit.
+    partitions: bool
+
+
+def is_overdue(unable: float, deadline: float, holds: bool) -> bool:
+    """Whether a loop has been unable to work for so long that it asks for its `Peers`.
 
     If an outage affects all processes, those that hold no messages leave first. RabbitMQ would otherwise pass
     the messages on to them, which uses up a delivery.
     """
-    return unable >= deadline + (_LAST_CHANCE if holds else 0)
+    return unable >= deadline + (_HEAD_START if holds else 0)
+
+
+def must_resign(unable: float, deadline: float, holds: bool, peers: Peers) -> bool:
+    """Whether a loop that has been unable to work for so many seconds gives up its subscription."""
+    # A message that arrives this late was probably given up in the same outage, by this loop or another.
+    was_passed_on = unable - peers.redelivered_ago >= deadline and peers.redelivered_ago <= peers.joined_ago
+    # An idle loop that has subscribed during the outage is there because nobody else was.
+    must_stay = (was_passed_on and not peers.partitions) if holds else peers.joined_ago < unable
+    return is_overdue(min(unable, peers.joined_ago), deadline, holds) and not must_stay

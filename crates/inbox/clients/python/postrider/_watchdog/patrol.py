@@ -15,7 +15,7 @@ from .._database.adapters import AsyncDatabase
 from .._model import Limits
 from .._telemetry.log import log
 from .._telemetry.status import Status
-from .judge import Phase, Waiting, judge, must_resign
+from .judge import Phase, Waiting, is_overdue, judge
 from .runtime import Background, Runtime, Work
 from .watch import NO_ANSWER, Clock, CrowdedError, DeadlineError, Watch
 
@@ -51,7 +51,7 @@ class Watchdog:
         self._runtime = runtime
         self._status = status
         self._has_timeout = limits.statement_timeout > 0
-        self._deadline = limits.statement_timeout + GRACE if self._has_timeout else _POOL_WAIT
+        self.deadline = limits.statement_timeout + GRACE if self._has_timeout else _POOL_WAIT
         self._clock = Clock()
         #: The numbers of aborted transactions, whose sessions may still hold locks.
         self.abandoned: deque[int] = deque(maxlen=_MOST_ABANDONED)
@@ -87,13 +87,11 @@ class Watchdog:
         except BaseException as error:
             watch.broken |= error is not raised
             is_interrupted = watch.cancellations and isinstance(error, asyncio.CancelledError)
-            is_overdue = watch.is_aborted and (is_interrupted or isinstance(error, Exception))
+            is_late = watch.is_aborted and (is_interrupted or isinstance(error, Exception))
             is_refused = isinstance(error, Exception) and errors.is_refusal(error)
-            if (is_overdue or is_refused) and watch.phase == "starting" and self._is_answered(watch):
-                raise CrowdedError(
-                    "none became free in time" if is_overdue else errors.explain(error)
-                ) from None
-            if is_overdue:
+            if (is_late or is_refused) and watch.phase == "starting" and self._is_answered(watch):
+                raise CrowdedError("none became free in time" if is_late else errors.explain(error)) from None
+            if is_late:
                 raise DeadlineError(NO_ANSWER) from None
             raise
         finally:
@@ -130,10 +128,10 @@ class Watchdog:
         if any(watch.in_trouble for watch in list(self._open)):
             raise DeadlineError(f"{_OVERDUE}, so the queue is left to other consumers")
 
-    def raise_if_unable(self, holds: bool) -> None:
-        """Ends the subscription of a loop that cannot work. `holds` is whether it has any deliveries."""
+    def raise_if_unable(self) -> None:
+        """Keeps a loop from subscribing while a part of it has been unable to work for the deadline."""
         status = self._status()
-        if must_resign(status._unable_for(), self._deadline, holds):
+        if is_overdue(status._unable_for(), self.deadline, holds=False):
             raise DeadlineError(f"the queue is left to other consumers: {status.detail}")
 
     def close(self) -> None:
@@ -188,16 +186,15 @@ class Watchdog:
     def _examine(self, watch: Watch, waiting: Waiting) -> None:
         phase, seen, answered = self._phase_of(watch), watch.wait.seen, self._is_answered(watch)
         late = watch.waited > self._limit_of(watch) and not watch.in_hooks
-        verdict = judge(phase, late, seen, waiting, watch.traffic is not None, answered)
+        traffic, stopping = watch.traffic is not None, self._runtime.is_stopping()
+        verdict = judge(phase, late, seen, waiting, traffic, answered, stopping)
         if verdict == "unready":
             self._report(watch, _NO_STANDBY if seen[-1:] == ["committing"] else _OVERDUE)
-        elif verdict == "abort" and not (phase == "heartbeat" or (phase == "starting" and answered)):
+        elif verdict == "abort":
             self._report(watch, NO_ANSWER)
         elif phase != "aborted":
             watch.in_trouble &= watch.is_aborted and not answered
-        # A shutdown leaves an overdue session behind, because no other attempt will replace it.
-        is_left = verdict == "unready" and (phase == "aborted" or self._runtime.is_stopping())
-        if verdict == "abort" or is_left:
+        if verdict in ("abort", "discard"):
             self._abort(watch)
 
     def _phase_of(self, watch: Watch) -> Phase:
@@ -213,13 +210,13 @@ class Watchdog:
         if watch.is_aborted:
             return GRACE
         if not watch.is_connected and (watch.is_heartbeat or self._connects_slowly):
-            return max(self._deadline, _POOL_WAIT)
-        return min(self._deadline, 2 * GRACE) if watch.is_heartbeat else self._deadline
+            return max(self.deadline, _POOL_WAIT)
+        return min(self.deadline, 2 * GRACE) if watch.is_heartbeat else self.deadline
 
     def _is_answered(self, watch: Watch) -> bool:
         """Whether the loop is working although this transaction gets no answer."""
         clock = self._clock
-        if watch.is_heartbeat or not clock.answers or clock.now - clock.answered_at > self._deadline / 2:
+        if watch.is_heartbeat or not clock.answers or clock.now - clock.answered_at > self.deadline / 2:
             return False
         others = (other for other in self.live() if other is not watch)
         return clock.answers > watch.earlier_answers or any(other.phase != "starting" for other in others)
@@ -242,7 +239,7 @@ class Watchdog:
     def _report(self, watch: Watch, problem: str) -> None:
         watch.in_trouble = True
         self._reported_at = self._clock.answers
-        self._status()._set(self, "database", problem, self._deadline)
+        self._status()._set(self, "database", problem, self.deadline)
 
     def _clear_if_recovered(self) -> None:
         if self._reported_at is None or self._clock.answers == self._reported_at:

@@ -2,17 +2,18 @@
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 
+from .._broker.intake import Intake
 from .._broker.partitions import Partitions
-from .._broker.subscription import Queue, Subscription
+from .._broker.subscription import Queue
 from .._database.adapters import AsyncDatabase
 from .._handling.backoff import Outage
 from .._handling.job import Job
 from .._handling.scheduler import Scheduler
-from .._model import Inbox, Limits, OnOutcome
+from .._model import Inbox, Limits, OnOutcome, asks_to_exit, is_standard_exit
 from .._telemetry.log import log
 from .._telemetry.status import Status
 from ._processor import Handler, Processor
@@ -70,8 +71,9 @@ async def consume(
         try:
             while True:
                 try:
-                    await processor._in_task(processor._runner.prepare_subscription(partitions is not None))
-                    await _subscribe(processor, handler, source, new_scheduler(), outage)
+                    await _work_on_deliveries(processor, handler, source, new_scheduler(), outage)
+                except Warning:
+                    raise
                 except Exception as error:
                     await asyncio.sleep(outage.delay_after(error))
         finally:
@@ -88,19 +90,23 @@ async def _work_on_retries(processor: Processor, handler: Handler) -> None:
             await asyncio.sleep(1)
 
 
-async def _subscribe(
+async def _work_on_deliveries(
     processor: Processor, handler: Handler, queue: Queue, scheduler: Scheduler, outage: Outage
 ) -> None:
-    """Raises the error that ended the subscription."""
+    """Runs until it is cancelled, through any number of subscriptions."""
     loop = asyncio.get_running_loop()
-    runner = processor._runner
     has_finished = False
     changed = asyncio.Event()
     tasks: set[asyncio.Task[None]] = set()
 
-    def receive(item: Job | Exception) -> None:
-        scheduler.receive(item)
+    def post(call: Callable[[], None]) -> None:
+        loop.call_soon_threadsafe(apply, call)
+
+    def apply(call: Callable[[], None]) -> None:
+        call()
         changed.set()
+
+    intake = Intake(processor._runner, queue, scheduler, outage, post)
 
     def on_done(task: asyncio.Task[None]) -> None:
         nonlocal has_finished
@@ -113,37 +119,38 @@ async def _subscribe(
 
     async def work(jobs: list[Job]) -> None:
         try:
-            await runner.advance(jobs, handler, park)
+            await processor._runner.advance(jobs, handler, park)
+        except Warning as warning:
+            intake.fatal = warning
+        except BaseException as error:
+            # Only Python's own exits leave a task. Any other is a failure, which has been recorded.
+            if is_standard_exit(error) or not asks_to_exit(error):
+                raise
         finally:
-            if settled := scheduler.give_back(jobs):
-                subscription.acknowledge(settled)
-                outage.failures = 0
+            intake.give_back(jobs)
 
-    subscription = Subscription(
-        queue,
-        scheduler.spare,
-        lambda item: loop.call_soon_threadsafe(receive, item),
-        runner.reporter.status,
-        lambda: runner.calls.watchdog.raise_if_unable(holds=bool(scheduler.jobs)),
-    )
     try:
-        while not (scheduler.finished and scheduler.error):
-            taken = scheduler.take() if len(tasks) < scheduler.workers else math.inf
-            if isinstance(taken, list):
-                tasks.add(task := asyncio.create_task(work(taken)))
+        while not intake.fatal:
+            taken = intake.take() if len(tasks) < scheduler.workers else math.inf
+            if not isinstance(taken, float):
+                tasks.add(task := asyncio.create_task(work(taken) if isinstance(taken, list) else taken()))
                 task.add_done_callback(on_done)
                 has_finished = False
                 continue
             if has_finished:
-                subscription.flush()
+                intake.flush()
                 has_finished = False
             timer = loop.call_later(taken, changed.set) if taken < math.inf else None
             await changed.wait()
             if timer:
                 timer.cancel()
             changed.clear()
-        raise scheduler.error
+        raise intake.fatal
+    except BaseException as error:
+        intake.fatal = error
+        raise
     finally:
         await processor._cancel(tasks)
         await processor._abandon(list(scheduler.jobs))
-        await asyncio.to_thread(subscription.close)
+        if intake.subscription:
+            await asyncio.to_thread(intake.subscription.close)

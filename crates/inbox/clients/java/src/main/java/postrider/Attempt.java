@@ -133,6 +133,14 @@ final class Attempt {
     /** Returns the failure, unless an earlier handler of the batch may have caused it. */
     private List<JobResult> blame(JobResult failure, Job first) throws InterruptedException {
         var result = failure.result();
+        if (Workers.takeInterruptBeside(result.error())) {
+            var interrupt = Workers.asInterrupt(result.error());
+            if (isStopping.getAsBoolean()) {
+                throw interrupt;
+            }
+            failure.job().interrupt = interrupt;
+            return List.of(failure);
+        }
         throwIfInterrupted(result.error());
         boolean mayBeInnocent = result.kind() == Kind.FAILED && Query.sqlState(result.error()).matches(INTERFERENCE);
         if (failure.job() != first && mayBeInnocent) {

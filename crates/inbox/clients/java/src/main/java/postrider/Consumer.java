@@ -1,17 +1,11 @@
 package postrider;
 
 import com.rabbitmq.client.ConnectionFactory;
-import com.rabbitmq.client.ShutdownSignalException;
-import java.io.IOException;
-import java.lang.System.Logger.Level;
-import java.sql.SQLException;
 import java.time.Duration;
-import java.util.Collections;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BiConsumer;
 
@@ -20,14 +14,14 @@ import java.util.function.BiConsumer;
  * {@link Processor#retryFor} to the database.
  *
  * <p>A message is acknowledged only after it was committed, stored or parked, and is never requeued. A loop that has
- * been unable to use the database for its deadline gives up its subscription. Before it subscribes again, it finishes
- * the messages that have met the outage, which therefore costs at most one delivery, however long it lasts.
+ * been unable to use the database for its deadline leaves the queue to other consumers. No message is given up twice,
+ * so an outage costs at most one delivery, however long it lasts.
  */
 public final class Consumer {
     /** A failing message does not occupy the prefetch if it is deferred, so the default can be larger. */
     private static final int DEFERRING_PREFETCH = 32;
-    private static final long SUPERVISION_MILLIS = 250;
-    private static final String RESIGNED = "the database is unusable, so the queue is left to other consumers";
+    /** How often an idle worker looks for chores. */
+    private static final Duration IDLE_WAIT = Duration.ofMillis(250);
 
     private final Processor processor;
     private final Runner runner;
@@ -36,7 +30,7 @@ public final class Consumer {
     private final String queue;
     private final CountDownLatch stopping = new CountDownLatch(1);
     private final ReentrantLock running = new ReentrantLock();
-    private volatile Subscription subscription;
+    private volatile Scheduler scheduler;
     private volatile Retries retries;
     private int partitions;
     private int prefetch;
@@ -186,9 +180,8 @@ public final class Consumer {
     private void beginStop() {
         health.set(this, "stopped", "");
         stopping.countDown();
-        var current = subscription;
-        if (current != null) {
-            current.jobs.stop();
+        if (scheduler != null) {
+            scheduler.stop();
         }
         if (retries != null) {
             retries.stop();
@@ -208,95 +201,61 @@ public final class Consumer {
     }
 
     private void consumeUntilStopped(Handler handler, Retries due) throws InterruptedException {
-        var outage = new Outage("cannot consume from " + queue);
-        var queues = new Queues(queue, partitions);
-        while (stopping.getCount() > 0) {
-            try {
-                runner.check(partitions > 0);
-                var problem = runner.calls.watchdog.problem();
-                if (problem != null) {
-                    throw new SQLException(problem); // A retry is still waiting.
-                }
-                consume(queues, handler, outage);
-            } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
-                health.set(broker, error instanceof SQLException ? "database" : "broker", Outage.describe(error));
-                stopping.await(outage.delayAfter(error), TimeUnit.MILLISECONDS);
+        int enough = workers == 1 && batchSize == 1 ? 1 : (int) Math.min(65_535, workers * Math.max(8, 2L * batchSize));
+        int count = prefetch > 0 ? prefetch : Math.max(enough, processor.options.defers() ? DEFERRING_PREFETCH : 1);
+        var queues = new Queues(queue, partitions, count);
+        var jobs = new Scheduler(workers, batchSize, batchWait, queues.prefetch);
+        var intake = new Intake(runner, processor.options, broker, queues, jobs);
+        scheduler = jobs;
+        if (stopping.getCount() == 0) {
+            jobs.stop();
+        }
+        try {
+            Workers.Work work = () -> work(intake, jobs, handler);
+            if (workers == 1) {
+                work.run(); // The handler may depend on the caller's thread-local values.
+            } else {
+                Workers.runBeside(() -> {}, "postrider-worker", workers, work, jobs::stop);
             }
+        } finally {
+            intake.flush();
+            runner.abandon(jobs.remaining());
+            intake.close();
         }
         due.stop();
     }
 
-    private void consume(Queues queues, Handler handler, Outage outage)
-            throws IOException, TimeoutException, InterruptedException {
-        int enough = workers == 1 && batchSize == 1 ? 1 : (int) Math.min(65_535, workers * Math.max(8, 2L * batchSize));
-        int count = prefetch > 0 ? prefetch : Math.max(enough, processor.options.defers() ? DEFERRING_PREFETCH : 1);
-        var connection = broker.connect();
-        try {
-            subscription =
-                    queues.subscribe(connection, count, each -> new Scheduler(workers, batchSize, batchWait, each));
-            runWorkers(subscription, handler, outage);
-        } finally {
-            connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
-        }
-    }
-
-    private void runWorkers(Subscription from, Handler handler, Outage outage)
-            throws IOException, InterruptedException {
-        try {
-            health.clear(broker);
-            from.onEnd(() -> health.set(broker, "broker", from.endReason()));
-            supervise(from, System.nanoTime());
-            if (stopping.getCount() > 0) {
-                Workers.Work work = () -> work(from, handler, outage);
-                if (workers == 1) {
-                    work.run(); // The handler may depend on the caller's thread-local values.
-                } else {
-                    Workers.runBeside(() -> {}, "postrider-worker", workers, work, from.jobs::stop);
-                }
-            }
-            if (stopping.getCount() > 0) {
-                throw new IOException(from.endReason());
-            }
-        } finally {
-            from.onEnd(() -> {}); // A late event of this subscription must not change the status.
-            subscription = null;
-            from.flush();
-            runner.abandon(from.jobs.remaining());
-        }
-    }
-
-    private void work(Subscription from, Handler handler, Outage outage) throws InterruptedException {
-        var batch = from.jobs.take();
-        while (!batch.isEmpty()) {
-            runner.advance(batch, handler, job -> broker.park(job, processor.inbox().consumer(), queue));
-            var settled = from.jobs.giveBack(batch);
-            if (!settled.isEmpty() && from.acknowledge(settled)) {
-                outage.reset();
-                for (var job : settled) {
-                    Callbacks.notify(job, "onSettled", () -> onSettled.accept(job.message, job.step.outcome()));
-                }
-            }
-            batch = from.jobs.takeFull();
+    private void work(Intake intake, Scheduler jobs, Handler handler) throws InterruptedException {
+        while (!jobs.isStopped()) {
+            var batch = jobs.takeFull();
             if (batch.isEmpty()) {
-                from.flush(); // Unsent acknowledgements take up prefetch, which this worker now needs.
-                batch = from.jobs.take();
+                intake.flush(); // Unsent acknowledgements take up prefetch, which this worker now needs.
+                intake.doChores();
+                batch = jobs.take(IDLE_WAIT);
             }
+            if (batch.isEmpty()) {
+                continue;
+            }
+            try {
+                runner.advance(batch, handler, job -> broker.park(job, processor.inbox().consumer(), queue));
+            } catch (InterruptedException stop) {
+                jobs.stop(); // No other worker may take the jobs that are given back.
+                acknowledge(jobs.giveBack(batch));
+                throw stop;
+            }
+            intake.noteTurn(acknowledge(jobs.giveBack(batch)));
         }
     }
 
-    /** Gives up the subscription when it is time, which the workers cannot do while they wait for the database. */
-    private void supervise(Subscription from, long subscribed) {
-        if (from.endReason() != null || subscription != from) {
-            return;
+    /** Returns whether RabbitMQ learns of any settled job. */
+    private boolean acknowledge(List<Job> settled) {
+        if (settled.isEmpty() || !settled.get(0).subscription.acknowledge(settled)) {
+            return false;
         }
-        // The trial claim has succeeded, even if the status still shows an earlier outage.
-        var unable = Collections.min(List.of(health.unableFor(), Duration.ofNanos(System.nanoTime() - subscribed)));
-        if (Judge.mustResign(unable, processor.options.deadline(), !from.jobs.isEmpty())) {
-            System.getLogger("postrider").log(Level.WARNING, "no longer consuming from " + queue + ": " + RESIGNED);
-            from.giveUp(RESIGNED);
-        } else {
-            Background.after(SUPERVISION_MILLIS, () -> supervise(from, subscribed));
+        for (var job : settled) {
+            Callbacks.notify(job, "onSettled", () -> onSettled.accept(job.message, job.step.outcome()));
         }
+        return true;
     }
 
     private void onDatabaseProblem(String problem) {

@@ -42,7 +42,7 @@ final class Fallbacks {
         }
     }
 
-    private void warnOnce(String text) {
+    void warnOnce(String text) {
         if (warned.add(text)) {
             LOG.log(Level.WARNING, text);
         }

@@ -13,8 +13,12 @@ final class Job {
     Object key;
     /** The queue or the partition that has delivered it. */
     String queue = "";
+    Subscription subscription;
+    /** Its subscription has ended, so RabbitMQ delivers the message again. */
+    boolean returned;
     long received = System.nanoTime();
     boolean running;
+    long started;
     /** A transaction has reached the job before, so it does not join a batch. */
     boolean tried;
 
@@ -26,6 +30,8 @@ final class Job {
     long due = received;
     /** The duration of the last attempt. */
     long nanos;
+    /** The handler has failed with its thread's interrupt flag set. This is thrown when the failure is recorded. */
+    InterruptedException interrupt;
 
     // The store remembers what it has written, which saves round trips.
     /** The inbox has a note that an attempt has started. */
@@ -41,6 +47,7 @@ final class Job {
         this.delivery = delivery;
         this.taken = taken;
         this.history = new Policy.History(taken != null);
+        history.losses = taken == null ? 0 : taken.attempt();
     }
 
     boolean isDone() {

@@ -1,6 +1,7 @@
 package postrider;
 
 import java.time.Duration;
+import java.util.Collections;
 import java.util.List;
 
 /**
@@ -9,8 +10,11 @@ import java.util.List;
  * <p>The libraries of all languages are tested against the same cases, in crates/inbox/tests/watchdog.json.
  */
 final class Judge {
-    /** The time in which a loop that holds messages can try a new connection. */
-    private static final Duration LAST_TRY = Duration.ofSeconds(5);
+    /**
+     * The time by which a loop with messages stays longer than one without. It covers the time that an idle loop needs
+     * to notice an outage and to ask for the other consumers.
+     */
+    private static final Duration HEAD_START = Duration.ofSeconds(10);
 
     /** What a transaction is waiting for. */
     enum Phase {
@@ -35,12 +39,28 @@ final class Judge {
     /** Whether a handler is waiting for the database. */
     enum Waiting { YES, NO, UNKNOWN }
 
-    enum Decision { WAIT, UNREADY, ABORT }
+    enum Decision {
+        WAIT,
+        UNREADY,
+        ABORT, // This also makes the loop unready.
+        DISCARD // This only ends the wait.
+    }
+
+    /**
+     * What a loop knows about the other consumers of its queue.
+     *
+     * @param joinedAgo the time since a consumer last subscribed, or since this loop last gave up its subscription
+     * @param redeliveredAgo the time since the loop received a redelivered message
+     * @param partitions whether the queue has partitions, which have no delivery limit
+     */
+    record Peers(Duration joinedAgo, Duration redeliveredAgo, boolean partitions) {
+        static final Duration NEVER = Duration.ofDays(36_500);
+    }
 
     private Judge() {}
 
     /**
-     * Ends a handler or a commit only on the server's evidence.
+     * Until a shutdown, this ends a handler or a commit only on the server's evidence.
      *
      * @param late whether the deadline has passed since the last sign of life
      * @param seen the last two observations since that sign, oldest first
@@ -48,37 +68,49 @@ final class Judge {
      * @param answered whether the database has recently answered other statements of the loop
      */
     static Decision judge(Phase phase, boolean late, List<Seen> seen, Waiting waiting, boolean traffic,
-            boolean answered) {
+            boolean answered, boolean stopping) {
         if (!late) {
             return Decision.WAIT;
         } else if (phase == Phase.HEARTBEAT) {
-            return Decision.ABORT;
+            return Decision.DISCARD;
         } else if (phase == Phase.ABORTED) {
-            return Decision.UNREADY;
+            return Decision.ABORT;
         } else if (phase == Phase.HANDLER && waiting != Waiting.YES) {
             boolean isGone = waiting == Waiting.UNKNOWN && seen.equals(List.of(Seen.GONE, Seen.GONE));
             return isGone ? Decision.ABORT : Decision.WAIT;
         }
         var last = seen.isEmpty() ? Seen.UNKNOWN : seen.get(seen.size() - 1);
+        // A shutdown can leave a session behind, because no other attempt will replace it.
+        var overdue = stopping ? Decision.ABORT : Decision.UNREADY;
         if (last == Seen.WORKING) {
             return Decision.WAIT;
         } else if (last == Seen.COMMITTING) {
             // The server would keep the session, and each new try would add another.
-            return Decision.UNREADY;
+            return overdue;
         } else if (phase == Phase.STARTING || phase == Phase.LIBRARY) {
-            return Decision.ABORT;
+            return phase == Phase.STARTING && answered ? Decision.DISCARD : Decision.ABORT;
         }
         // One observation is not enough, because the answer may have been on its way.
         boolean isDead = seen.size() == 2 && seen.stream()
                 .allMatch(it -> it == Seen.IDLE || it == Seen.GONE || it == Seen.TRANSFERRING && traffic);
-        return isDead ? Decision.ABORT : answered ? Decision.WAIT : Decision.UNREADY;
+        return isDead ? Decision.ABORT : answered ? Decision.WAIT : overdue;
     }
 
     /**
-     * Whether a loop that has been unable to use the database for this long gives up its subscription. One that holds
+     * Whether a loop has been unable to use the database for so long that it asks for its {@link Peers}. One that holds
      * no messages leaves first, so that it is not given those of another.
      */
-    static boolean mustResign(Duration unable, Duration deadline, boolean holds) {
-        return unable.compareTo(holds ? deadline.plus(LAST_TRY) : deadline) >= 0;
+    static boolean isOverdue(Duration unable, Duration deadline, boolean holds) {
+        return unable.compareTo(holds ? deadline.plus(HEAD_START) : deadline) >= 0;
+    }
+
+    /** Whether a loop that has been unable to use the database for this long gives up its subscription. */
+    static boolean mustResign(Duration unable, Duration deadline, boolean holds, Peers peers) {
+        // A message that arrives this late was probably given up in the same outage, by this loop or another.
+        boolean wasPassedOn = unable.minus(peers.redeliveredAgo()).compareTo(deadline) >= 0
+                && peers.redeliveredAgo().compareTo(peers.joinedAgo()) <= 0;
+        // An idle loop that has subscribed during the outage is there because nobody else was.
+        boolean mustStay = holds ? wasPassedOn && !peers.partitions() : peers.joinedAgo().compareTo(unable) < 0;
+        return isOverdue(Collections.min(List.of(unable, peers.joinedAgo())), deadline, holds) && !mustStay;
     }
 }

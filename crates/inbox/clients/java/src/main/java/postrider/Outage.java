@@ -16,8 +16,12 @@ final class Outage {
     }
 
     /** Logs the error and returns the milliseconds until the next try. */
-    synchronized long delayAfter(Exception error) {
-        LOG.log(Level.WARNING, what + ", retrying: " + describe(error));
+    long delayAfter(Exception error) {
+        return delayAfter(describe(error));
+    }
+
+    synchronized long delayAfter(String problem) {
+        LOG.log(Level.WARNING, what + ", retrying: " + problem);
         return backoffMillis(++failures, 5000);
     }
 

@@ -19,6 +19,8 @@ abstract class Policy {
     private static final int CONFLICTS_BEFORE_ALONE = 5;
     /** Further conflicts count as failures, so that a handler that always causes one is given up in the end. */
     private static final int FREE_CONFLICTS = 50;
+    /** An outage excuses this many lost connections of a message. Beyond that, its handler may be the cause. */
+    private static final int FREE_LOSSES = 2;
 
     /** How many steps of any message have met an outage. */
     private final AtomicLong outages = new AtomicLong();
@@ -31,6 +33,11 @@ abstract class Policy {
         boolean alone;
         /** The policy's count of outages when an attempt last lost its connection, or -1. */
         long lostAt = -1;
+        /**
+         * The attempts that have lost their connection. A retry starts with its own number, because the reasons of the
+         * earlier failures are unknown.
+         */
+        long losses;
         int conflicts;
         int outages;
         int holds;
@@ -64,7 +71,8 @@ abstract class Policy {
             }
             case LOST -> {
                 long count = outages.get();
-                if (history.lostAt == count) {
+                history.losses++;
+                if (history.lostAt == count || history.losses > FREE_LOSSES) {
                     yield Step.store(result, "failed");
                 }
                 // This is probably an outage. The handler is blamed if it recurs while the database works.
@@ -76,7 +84,8 @@ abstract class Policy {
             case LOCKED, CROWDED -> last.repeat(1000, "full".equals(last.problem()) ? "full" : null);
             case OUTAGE -> {
                 outages.incrementAndGet();
-                var step = outageExcuses(last) ? Step.waitFor(0) : last;
+                boolean mayBeCause = last.cause().kind() == Kind.LOST && history.losses > FREE_LOSSES;
+                var step = outageExcuses(last) && !mayBeCause ? Step.waitFor(0) : last;
                 yield step.repeat(doublingMillis(++history.outages, 5000), "database");
             }
             default -> setAside(last, history, result, nowNanos);

@@ -17,6 +17,9 @@ public final class Processor implements AutoCloseable {
     /** A longer time could overflow PostgreSQL's interval, and would make no difference. */
     private static final Duration FOREVER = Duration.ofDays(36_500);
 
+    private static final String TAKING_TURNS = "several threads share this Processor, and their calls of process()"
+            + " take turns: call concurrent() on it if the handler can run beside itself";
+
     /** The calls of each kind take turns. A retry runs beside a delivery, which may be waiting for it. */
     private enum Call { PROCESS, RUN_DUE }
 
@@ -127,6 +130,8 @@ public final class Processor implements AutoCloseable {
         try {
             if (isConcurrent && inUse.getReadLockCount() > 1) {
                 runner.attempt.hasWorkers = true;
+            } else if (!isConcurrent && turns.isTaken(turn)) {
+                runner.calls.fallbacks.warnOnce(TAKING_TURNS);
             }
             turns.await(turn);
             while (!job.isDone()) {
@@ -139,6 +144,11 @@ public final class Processor implements AutoCloseable {
             }
             runner.deferrals.warnOfStranded();
         } catch (InterruptedException stop) {
+            if (job.result.kind() == Result.Kind.REJECTED) {
+                // The caller must learn that this was the last attempt, or the message would return for ever.
+                Thread.currentThread().interrupt();
+                return job.verdict();
+            }
             runner.abandon(List.of(job));
             throw stop;
         } finally {

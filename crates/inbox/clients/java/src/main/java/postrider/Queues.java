@@ -14,7 +14,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ThreadLocalRandom;
-import java.util.function.IntFunction;
 
 /** Subscribes to a loop's queue, or to all of its partitions. */
 final class Queues {
@@ -22,13 +21,18 @@ final class Queues {
     private static final String FIX =
             "set partitions to the number that was given to `postrider queue declare --partitions`";
 
-    private final String name;
+    final String name;
+    /** The prefetch of each queue. */
+    final int prefetch;
+
     /** The consumer priority for each partition. It is empty for a plain queue. */
     private final List<Integer> priorities = new ArrayList<>();
     private final Set<String> warned = new HashSet<>();
 
-    Queues(String name, int partitions) {
+    /** Takes the prefetch of the whole loop. */
+    Queues(String name, int partitions, int total) {
         this.name = name;
+        prefetch = partitions == 0 ? total : Math.max(MIN_PARTITION_PREFETCH, (total + partitions - 1) / partitions);
         // RabbitMQ gives a partition to the replica that ranks it highest. The random part breaks ties.
         for (int rank = 0; rank < partitions; rank++) {
             priorities.add(1000 * rank + ThreadLocalRandom.current().nextInt(1000));
@@ -36,10 +40,24 @@ final class Queues {
         Collections.shuffle(priorities);
     }
 
-    /** Takes the prefetch of the whole loop, and a function that makes a scheduler for the prefetch of one queue. */
-    Subscription subscribe(Connection connection, int total, IntFunction<Scheduler> schedulers) throws IOException {
+    boolean hasPartitions() {
+        return !priorities.isEmpty();
+    }
+
+    /** Returns how many loops are subscribed, or null if RabbitMQ does not tell. */
+    Integer countConsumers(Connection connection) {
+        try {
+            var channel = connection.createChannel();
+            int count = channel.queueDeclarePassive(hasPartitions() ? name + ".0" : name).getConsumerCount();
+            channel.abort();
+            return count;
+        } catch (IOException | ShutdownSignalException refused) {
+            return null;
+        }
+    }
+
+    Subscription subscribe(Connection connection, Scheduler jobs, Runnable onRedelivery) throws IOException {
         int count = priorities.size();
-        int prefetch = count == 0 ? total : Math.max(MIN_PARTITION_PREFETCH, (total + count - 1) / count);
         if (count > 0) {
             checkPartitions(connection, count);
         }
@@ -48,11 +66,12 @@ final class Queues {
         Map<String, Object> arguments =
                 prefetch > 1 ? Map.of("x-consumer-timeout", Duration.ofDays(365).toMillis()) : Map.of();
         while (true) {
-            var subscription = new Subscription(connection.createChannel(), prefetch, schedulers.apply(prefetch));
+            var subscription = new Subscription(connection.createChannel(), prefetch, jobs, onRedelivery);
             try {
                 consumeAll(subscription, arguments);
                 return subscription;
             } catch (IOException error) {
+                jobs.end(subscription);
                 if (count == 0 && replyCode(error) == AMQP.NOT_FOUND && probe(connection, 0) == AMQP.REPLY_SUCCESS) {
                     throw new IOException("the queue " + name + " does not exist, but " + name + ".0 does: " + FIX);
                 }

@@ -5,6 +5,7 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.SQLException;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -90,6 +91,8 @@ final class Runner {
      *
      * <p>A later job is stored or parked only in its own turn. It would otherwise overtake the earlier messages of its
      * aggregate, which were rolled back with it.
+     *
+     * <p>If a handler has failed and also interrupted its thread, this records the failure before it throws.
      */
     void advance(List<Job> jobs, Handler handler, Parker parker) throws InterruptedException {
         var job = jobs.get(0);
@@ -97,11 +100,30 @@ final class Runner {
         if (job.step.action() == Action.WAIT) {
             attemptInTurn(jobs, handler).forEach(it -> decide(it.job(), it.result(), System.nanoTime()));
         }
-        if (job.step.action() == Action.STORE) {
-            decide(job, resultOf(() -> mode().store.save(job)), System.nanoTime());
+        var interrupted = jobs.stream().filter(it -> it.interrupt != null).findFirst().orElse(null);
+        if (interrupted == null) {
+            setAside(job, parker);
+            return;
         }
-        if (job.step.action() == Action.PARK) {
-            decide(job, resultOf(() -> park(job, parker)), System.nanoTime());
+        // The job gets no turn of its own, so it is stored now unless it would overtake another.
+        var earlier = jobs.subList(0, jobs.indexOf(interrupted));
+        if (earlier.stream().noneMatch(it -> Objects.equals(it.key, interrupted.key))) {
+            setAside(interrupted, parker);
+        }
+        throw interrupted.interrupt;
+    }
+
+    /** Lets an idle loop notice an outage before it is given messages. */
+    void probe() throws InterruptedException {
+        try {
+            mode().store.probe();
+            reporter.databaseWorks();
+        } catch (Exception error) {
+            Workers.throwIfInterrupted(error);
+            if (!(error instanceof Calls.Crowded)) {
+                LOG.log(Level.WARNING, "cannot use the database: " + Outage.describe(error));
+                reporter.health.set(reporter, "database", Outage.describe(error));
+            }
         }
     }
 
@@ -144,6 +166,15 @@ final class Runner {
             return attempt.run(jobs, handler, mode().store);
         } finally {
             turn.unlock();
+        }
+    }
+
+    private void setAside(Job job, Parker parker) throws InterruptedException {
+        if (job.step.action() == Action.STORE) {
+            decide(job, resultOf(() -> mode().store.save(job)), System.nanoTime());
+        }
+        if (job.step.action() == Action.PARK) {
+            decide(job, resultOf(() -> park(job, parker)), System.nanoTime());
         }
     }
 

@@ -2,14 +2,18 @@ package postrider;
 
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
 
-/** Hands the messages of one subscription to its workers, keeping each aggregate in order. */
+/** Hands the messages of a loop to its workers, keeping each aggregate in order. It outlasts a subscription. */
 final class Scheduler {
+    /** After this time, a running attempt is assumed to have got past the problem of the previous one. */
+    private static final long SLOW_ATTEMPT_NANOS = TimeUnit.SECONDS.toNanos(1);
+
     private final Set<Job> jobs = new LinkedHashSet<>();
     /** The jobs that could not be stored because of the consumer's limit. While there are any, no handler starts. */
     private final Set<Job> full = new HashSet<>();
@@ -20,7 +24,8 @@ final class Scheduler {
     private final int prefetch;
     private int running;
     private boolean exclusive;
-    private boolean ended;
+    /** The subscription whose deliveries are accepted, or null. */
+    private Subscription current;
     private boolean stopped;
     // During an outage of the database, all workers together make one try after each pause.
     private int outages;
@@ -36,20 +41,52 @@ final class Scheduler {
     synchronized void add(Job job) {
         var aggregate = Claim.storableAggregate(job.message);
         job.key = aggregate != null ? aggregate : workers > 1 ? job : null;
-        if (!ended) {
+        if (job.subscription == current) {
             jobs.add(job);
             notify();
         }
     }
 
+    synchronized void begin(Subscription subscription) {
+        end(current);
+        current = subscription;
+    }
+
     /**
-     * After the subscription has ended, RabbitMQ delivers everything again. Finishing the jobs that have met an
-     * outage keeps it from using up their deliveries.
+     * Keeps only the unfinished jobs, each of which holds up its own redelivery and what follows that.
+     *
+     * <p>If another process gets the redelivery, the inbox keeps the aggregate in order. Waiting for a hung call here
+     * would fill the prefetch of the next subscription.
      */
-    synchronized void end() {
-        ended = true;
+    synchronized void end(Subscription subscription) {
+        if (subscription != current) {
+            return;
+        }
+        current = null;
+        for (var job : jobs) {
+            if (!job.returned) {
+                job.returned = true;
+                job.key = Arrays.asList(subscription, job.key);
+            }
+        }
         dropWaiting();
         notifyAll();
+    }
+
+    /** Whether the current subscription has unacknowledged jobs. */
+    synchronized boolean holds() {
+        return jobs.stream().anyMatch(job -> !job.returned);
+    }
+
+    /** Whether a free worker could handle new messages. A slow call is no obstacle, but a problem is. */
+    synchronized boolean canSubscribe() {
+        long longAgo = System.nanoTime() - SLOW_ATTEMPT_NANOS;
+        return !exclusive && jobs.stream().filter(job -> job.step.problem() != null)
+                .allMatch(job -> job.running && job.step.action() == Step.Action.WAIT && longAgo - job.started >= 0);
+    }
+
+    synchronized boolean isStopped() {
+        return stopped;
     }
 
     synchronized void stop() {
@@ -65,20 +102,23 @@ final class Scheduler {
         return List.copyOf(jobs);
     }
 
-    /** Waits for the jobs of one transaction. Returns none when the worker should end. */
-    synchronized List<Job> take() throws InterruptedException {
-        while (!stopped && !(ended && jobs.isEmpty())) {
+    /** Waits for the jobs of one transaction. Returns none after the time limit or a stop. */
+    synchronized List<Job> take(Duration limit) throws InterruptedException {
+        long until = System.nanoTime() + limit.toNanos();
+        while (!stopped) {
             if (Thread.interrupted()) {
                 throw new InterruptedException();
             }
             var batch = new ArrayList<Job>();
             long wait = exclusive ? Long.MAX_VALUE : choose(batch);
+            long left = until - System.nanoTime();
             if (wait <= 0) {
                 return start(batch);
+            } else if (left <= 0) {
+                break;
             }
-            TimeUnit.NANOSECONDS.timedWait(this, wait);
+            TimeUnit.NANOSECONDS.timedWait(this, Math.min(wait, left));
         }
-        notifyAll();
         return List.of();
     }
 
@@ -112,7 +152,7 @@ final class Scheduler {
         }
         var settled = batch.stream().filter(Job::isDone).toList();
         settled.forEach(jobs::remove);
-        if (ended) {
+        if (first.returned) {
             dropWaiting();
         }
         return settled;
@@ -124,7 +164,10 @@ final class Scheduler {
         }
         running++;
         exclusive = batch.get(0).isAlone();
-        batch.forEach(job -> job.running = true);
+        for (var job : batch) {
+            job.running = true;
+            job.started = System.nanoTime();
+        }
         notify(); // There may be work for the next worker too.
         return batch;
     }
@@ -133,11 +176,12 @@ final class Scheduler {
     private void dropWaiting() {
         var dropped = new HashSet<>();
         jobs.removeIf(job -> {
-            if (!job.mustFinish()) {
+            if (job.returned && !job.mustFinish()) {
                 dropped.add(job.key);
             }
             return !job.running && dropped.contains(job.key);
         });
+        full.retainAll(jobs);
     }
 
     private void pause() {
@@ -152,7 +196,13 @@ final class Scheduler {
         }
         long wait = Long.MAX_VALUE;
         var blocked = new HashSet<>();
+        var returned = new HashSet<String>();
         for (var job : jobs) {
+            if (job.returned) {
+                returned.add(job.message.id());
+            } else if (returned.contains(job.message.id())) {
+                blocked.add(job.key);
+            }
             if (blocked.contains(job.key)) {
                 continue;
             }

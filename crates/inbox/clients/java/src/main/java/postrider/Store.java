@@ -2,6 +2,7 @@ package postrider;
 
 import java.time.Instant;
 import java.util.Optional;
+import java.util.UUID;
 import java.util.function.Function;
 import postrider.Result.Kind;
 
@@ -50,10 +51,14 @@ abstract class Store {
 
     final void cancelNote(Job job) throws Exception {
         if (job.noted) {
-            var sql = "select postrider.inbox_cancel_attempt(?, ?, ?)";
-            calls.call(new Query(sql, inbox.consumer(), job.message.id(), inbox.source()));
+            calls.call(cancelAttempt(job.message.id()));
             job.noted = false;
         }
+    }
+
+    /** Throws unless the inbox is usable. Unlike a trial claim, this writes nothing. */
+    final void probe() throws Exception {
+        calls.fallbacks.optional("inbox_cancel_attempt", () -> calls.poll(cancelAttempt(UUID.randomUUID().toString())));
     }
 
     /** Makes the message the next one of its aggregate, unless the aggregate has a baseline. */
@@ -85,6 +90,10 @@ abstract class Store {
             }
             return calls.call(query.apply(text.replaceAll("[^\\x01-\\x7f]", "?")));
         }
+    }
+
+    private Query cancelAttempt(String id) {
+        return new Query("select postrider.inbox_cancel_attempt(?, ?, ?)", inbox.consumer(), id, inbox.source());
     }
 
     /** The row starts with the columns of {@link #COUNT}. */

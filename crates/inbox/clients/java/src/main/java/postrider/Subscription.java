@@ -1,6 +1,7 @@
 package postrider;
 
 import com.rabbitmq.client.Channel;
+import com.rabbitmq.client.Connection;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
 import java.util.List;
@@ -11,8 +12,8 @@ final class Subscription {
     /** The longest time for which an acknowledgement waits for others. */
     private static final long ACK_DELAY_MILLIS = 200;
 
-    final Scheduler jobs;
-
+    private final Scheduler jobs;
+    private final Runnable onRedelivery;
     private final Channel channel;
     private final Acknowledgements acks;
     /** Keeps the groups in order, because acknowledging a delivery twice closes the channel. */
@@ -21,10 +22,12 @@ final class Subscription {
     private String endReason;
     private Runnable onEnd = () -> {};
 
-    Subscription(Channel channel, int prefetch, Scheduler jobs) throws IOException {
+    Subscription(Channel channel, int prefetch, Scheduler jobs, Runnable onRedelivery) throws IOException {
         this.channel = channel;
         this.jobs = jobs;
+        this.onRedelivery = onRedelivery;
         this.acks = new Acknowledgements(prefetch);
+        jobs.begin(this);
         channel.basicQos(prefetch);
         channel.addShutdownListener(cause -> end(cause.toString()));
     }
@@ -37,8 +40,12 @@ final class Subscription {
             var message = Message.of(delivery.getEnvelope(), delivery.getProperties(), delivery.getBody());
             var job = new Job(message, delivery);
             job.queue = queue;
+            job.subscription = this;
+            if (message.redelivered()) {
+                onRedelivery.run();
+            }
             jobs.add(job);
-        }, tag -> giveUp("RabbitMQ cancelled the consumer of " + queue)); // The channel may hold other partitions.
+        }, tag -> end("RabbitMQ cancelled the consumer of " + queue)); // The channel may hold other partitions.
     }
 
     /** Acknowledges the jobs now or soon. Returns false if RabbitMQ is going to deliver them again. */
@@ -90,22 +97,21 @@ final class Subscription {
         return endReason;
     }
 
-    /** Lets a standby take over, without waiting for the workers. */
-    void giveUp(String reason) {
-        if (end(reason)) {
-            Background.THREADS.execute(() -> channel.getConnection().abort(Broker.CLOSE_TIMEOUT_MILLIS));
+    Connection connection() {
+        return channel.getConnection();
+    }
+
+    /** Accepts no further delivery, and tells the listener. Only the first reason counts. */
+    synchronized void end(String reason) {
+        if (endReason == null) {
+            endReason = reason;
+            jobs.end(this);
+            onEnd.run();
         }
     }
 
-    /** Returns false if it had already ended. */
-    private synchronized boolean end(String reason) {
-        if (endReason != null) {
-            return false;
-        }
-        endReason = reason;
-        onEnd.run();
-        jobs.end();
-        return true;
+    void close() {
+        connection().abort(Broker.CLOSE_TIMEOUT_MILLIS);
     }
 
     private void onTimer() {

@@ -20,6 +20,12 @@ final class Turns {
         }
     }
 
+    /** Whether a caller with this key would have to wait. */
+    synchronized boolean isTaken(Object key) {
+        var queue = callers.get(key);
+        return queue != null && queue.peek() != Thread.currentThread();
+    }
+
     synchronized void leave(Object key) {
         callers.computeIfPresent(key, (present, queue) -> {
             queue.removeLastOccurrence(Thread.currentThread());

@@ -30,7 +30,7 @@ final class Watch {
     final int number = ThreadLocalRandom.current().nextInt(1, Integer.MAX_VALUE);
     final long started = System.nanoTime();
     final boolean isHeartbeat;
-    final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
+    private final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
 
     /** Null while the transaction waits for a connection. */
     volatile Connection connection;
@@ -111,7 +111,7 @@ final class Watch {
         // Without a statement timeout, the library's statements may take any time too.
         var judged = phase == Phase.LIBRARY && options.statementTimeoutMillis == 0 ? Phase.COMMIT : phase;
         // The driver does not show the bytes that move during a statement.
-        var decision = Judge.judge(judged, late, seen, waiting, false, answered);
+        var decision = Judge.judge(judged, late, seen, waiting, false, answered, isShuttingDown.getAsBoolean());
         boolean isQuiet = connection != null && !isHeartbeat && !isAborted && waited.compareTo(tick) > 0;
         if (isQuiet && waiting != Waiting.YES) {
             if (waiting == Waiting.NO) {

@@ -106,10 +106,8 @@ final class Watchdog {
         if (!open.contains(watch)) {
             return;
         }
-        boolean answered = isAnswered(watch);
-        var decision = watch.tick(TICK, options, answered);
-        boolean isCrowded = decision == Decision.ABORT && watch.phase() == Phase.STARTING && answered;
-        if (decision != Decision.WAIT && !isCrowded && !watch.isHeartbeat) {
+        var decision = watch.tick(TICK, options, isAnswered(watch));
+        if (decision == Decision.UNREADY || decision == Decision.ABORT) {
             troubled.add(watch);
             if (problem == null && !watch.awaitsStandby()) {
                 Background.THREADS.execute(calls::discardIdleConnections);
@@ -119,12 +117,10 @@ final class Watchdog {
         } else if (watch.phase() != Phase.ABORTED) {
             troubled.remove(watch);
         }
-        // A shutdown must end, so it does not wait for evidence or for a standby beyond the deadline.
-        boolean mustEnd =
-                decision == Decision.ABORT || decision == Decision.UNREADY && watch.isShuttingDown.getAsBoolean();
+        boolean mustEnd = decision == Decision.ABORT || decision == Decision.DISCARD;
         if (mustEnd && watch.abort() && !watch.isHeartbeat) {
             heartbeats.abandon(watch);
-            if (!isCrowded) {
+            if (decision == Decision.ABORT) {
                 distrustConnections();
             }
         }

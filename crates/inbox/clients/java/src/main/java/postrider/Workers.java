@@ -121,9 +121,21 @@ final class Workers {
     static void throwIfInterrupted(Throwable error) throws InterruptedException {
         boolean wasFlagged = Thread.interrupted();
         if (isWorker() ? isCancelled() : wasFlagged || wrapsInterrupt(error)) {
-            throw error instanceof InterruptedException own ? own
-                    : (InterruptedException) new InterruptedException().initCause(error);
+            throw asInterrupt(error);
         }
+    }
+
+    /**
+     * Returns whether a thread of the application is interrupted although its handler has failed with another error,
+     * and then clears the flag. The handler has probably set it, in a block that also catches other exceptions.
+     */
+    static boolean takeInterruptBeside(Throwable error) {
+        return !isWorker() && !wrapsInterrupt(error) && Thread.interrupted();
+    }
+
+    static InterruptedException asInterrupt(Throwable error) {
+        return error instanceof InterruptedException own ? own
+                : (InterruptedException) new InterruptedException().initCause(error);
     }
 
     private static boolean isCancelled(Thread thread) {

@@ -22,7 +22,7 @@
  * <dd>Job, Result, Step, Policy, Claim, Progress, Attempt, Runner, Scheduler, Turns, Workers, Store, Failures,
  * Deferrals, StoredProperties, Retries, Reporter, Callbacks
  * <dt>Broker
- * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl
+ * <dd>Broker, Queues, Subscription, Acknowledgements, AmqpUrl, Handover, Intake
  * </dl>
  */
 package postrider;

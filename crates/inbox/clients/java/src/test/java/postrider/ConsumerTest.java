@@ -2,11 +2,16 @@ package postrider;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.sql.Connection;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.logging.Logger;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 
@@ -40,6 +45,63 @@ class ConsumerTest {
             Thread.sleep(60_000);
         }));
         assertEquals(List.of(), outcomes);
+    }
+
+    @Test
+    void anotherErrorBesideAnInterruptEndsTheLoopAndIsAnAttempt() {
+        var settled = new ArrayList<String>();
+        processor.retryFor(Duration.ofDays(1));
+        consumer.onSettled((message, outcome) -> settled.add(outcome));
+        assertThrows(InterruptedException.class, () -> consumer.run(ConsumerTest::timeOut));
+        assertEquals(List.of("retry"), settled);
+    }
+
+    @Test
+    void aProcessorRejectsSuchAMessageAtItsLastAttemptAndKeepsTheInterrupt() {
+        var message = new Message("E-1", new byte[0]);
+        try (var limited = processor.attempts(2)) {
+            assertThrows(InterruptedException.class, () -> limited.process(message, ConsumerTest::timeOut));
+            assertThrows(RejectedException.class, () -> limited.process(message, ConsumerTest::timeOut));
+            assertTrue(Thread.interrupted());
+        }
+    }
+
+    @Test
+    void aWrappedInterruptOrAStopCostsNoAttempt() {
+        assertThrows(InterruptedException.class, () -> consumer.run((message, database) -> {
+            Thread.currentThread().interrupt();
+            throw new IllegalStateException(new InterruptedException());
+        }));
+        assertThrows(InterruptedException.class, () -> consumer.run((message, database) -> {
+            consumer.stop();
+            timeOut(message, database);
+        }));
+        assertEquals(List.of(), outcomes);
+    }
+
+    @Test
+    void threadsThatTakeTurnsAreWarnedOnce() throws Exception {
+        var warnings = new AtomicInteger();
+        var logger = Logger.getLogger("postrider");
+        logger.setFilter(line -> !line.getMessage().contains("concurrent()") || warnings.incrementAndGet() < 0);
+        try (processor) {
+            // The first handler keeps its turn until another thread is waiting.
+            Workers.runBeside(() -> { }, "test", 3, () -> processor.process(
+                    new Message(UUID.randomUUID().toString(), new byte[0]), (message, database) -> {
+                        while (warnings.get() == 0) {
+                            Thread.sleep(10);
+                        }
+                    }), () -> { });
+        } finally {
+            logger.setFilter(null);
+        }
+        assertEquals(1, warnings.get());
+    }
+
+    /** Fails like a handler that catches an interrupt and a timeout in one block. */
+    private static void timeOut(Message message, Connection database) {
+        Thread.currentThread().interrupt();
+        throw new IllegalStateException(new TimeoutException());
     }
 
     @Test

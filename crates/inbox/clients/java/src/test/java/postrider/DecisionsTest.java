@@ -98,7 +98,8 @@ class DecisionsTest {
         };
         var runner = new Runner(new Inbox("c"), options, null);
         runner.reporter.reportTo(metrics);
-        var taken = mode.equals("retry") ? new Deferrals.Taken(1, 1, "", "decided", null, null, null) : null;
+        int retry = Math.max(1, number(row, "retry"));
+        var taken = mode.equals("retry") ? new Deferrals.Taken(1, retry, "", "decided", null, null, null) : null;
         var job = new Job(new Message("decided", new byte[0]), null, taken);
         for (int time = 0; time < Math.max(1, number(row, "times")); time++) {
             ((List<?>) row.get("history")).forEach(kind -> runner.decide(job, result(kind, row), 0));

@@ -17,6 +17,7 @@ import org.junit.jupiter.api.DynamicTest;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.TestFactory;
 import postrider.Judge.Decision;
+import postrider.Judge.Peers;
 import postrider.Judge.Phase;
 import postrider.Judge.Seen;
 import postrider.Judge.Waiting;
@@ -34,9 +35,10 @@ class JudgeTest {
     @TestFactory
     Stream<DynamicTest> mustResign() throws IOException {
         return cases("resign").map(row -> dynamicTest((String) row.get("name"), () -> {
-            var unable = Duration.ofSeconds(((Number) row.get("unable_s")).longValue());
-            assertEquals(row.get("expect"),
-                    Judge.mustResign(unable, new Options().deadline(), (Boolean) row.get("holds")));
+            var peers = new Peers(seconds(row, "joined_ago_s"), seconds(row, "redelivered_ago_s"),
+                    Boolean.TRUE.equals(row.get("partitions")));
+            assertEquals(row.get("expect"), Judge.mustResign(seconds(row, "unable_s"), new Options().deadline(),
+                    (Boolean) row.get("holds"), peers));
         }));
     }
 
@@ -50,7 +52,12 @@ class JudgeTest {
         var seen = ((List<?>) row.get("seen")).stream().map(state -> parse(Seen.class, state)).toList();
         var waiting = parse(Waiting.class, Objects.toString(row.get("waiting"), "yes"));
         return Judge.judge(parse(Phase.class, phase), (Boolean) row.get("late"), seen, waiting,
-                !Boolean.FALSE.equals(row.get("traffic")), Boolean.TRUE.equals(row.get("answered")));
+                !Boolean.FALSE.equals(row.get("traffic")), Boolean.TRUE.equals(row.get("answered")),
+                Boolean.TRUE.equals(row.get("stopping")));
+    }
+
+    private static Duration seconds(Map<?, ?> row, String name) {
+        return row.get(name) instanceof Number number ? Duration.ofSeconds(number.longValue()) : Peers.NEVER;
     }
 
     private static <T extends Enum<T>> T parse(Class<T> type, Object name) {

@@ -1,0 +1,185 @@
+package postrider;
+
+import com.rabbitmq.client.ShutdownSignalException;
+import java.io.IOException;
+import java.sql.SQLException;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * Keeps a loop subscribed for as long as it can work. It is thread-safe.
+ *
+ * <p>The free workers do the chores of subscribing and of probing the database. A loop whose workers all hang therefore
+ * does not subscribe again, and leaves the queue to other processes.
+ */
+final class Intake {
+    /** The time between two probes of the database in a loop that has nothing else to do. */
+    private static final long PROBE_NANOS = TimeUnit.SECONDS.toNanos(5);
+    private static final long SUPERVISION_MILLIS = 250;
+    /** The time after which RabbitMQ no longer counts the consumers that have just left. */
+    private static final long DEPARTURE_MILLIS = 1000;
+    private static final String LEFT = "the queue is left to other consumers";
+
+    private final Runner runner;
+    private final Health health;
+    private final Broker broker;
+    private final Queues queues;
+    private final Scheduler jobs;
+    private final Handover handover;
+    private final Outage outage;
+    private final boolean probes;
+    private final AtomicBoolean isSubscribing = new AtomicBoolean();
+    private final AtomicBoolean isProbing = new AtomicBoolean();
+    private volatile Subscription subscription;
+    private volatile long subscribeAt = System.nanoTime();
+    private volatile long probeAt;
+    private volatile boolean isClosed;
+
+    Intake(Runner runner, Options options, Broker broker, Queues queues, Scheduler jobs) {
+        this.runner = runner;
+        this.health = runner.reporter.health;
+        this.broker = broker;
+        this.queues = queues;
+        this.jobs = jobs;
+        this.handover = new Handover(health, options.deadline(), queues.hasPartitions());
+        this.outage = new Outage("cannot consume from " + queues.name);
+        this.probes = !options.defers(); // With retryFor, the search for retries reveals an outage.
+        postponeProbe();
+    }
+
+    /** Subscribes or probes the database, if that is due. */
+    void doChores() throws InterruptedException {
+        if (subscription == null) {
+            if (isDue(subscribeAt) && jobs.canSubscribe() && isSubscribing.compareAndSet(false, true)) {
+                subscribe();
+            }
+        } else if (probes && isDue(probeAt) && jobs.isEmpty() && isProbing.compareAndSet(false, true)) {
+            try {
+                runner.probe();
+            } finally {
+                postponeProbe();
+                isProbing.set(false);
+            }
+        }
+    }
+
+    /** Notes that a worker has ended its turn, and whether that has led to an acknowledgement. */
+    void noteTurn(boolean hasAcknowledged) {
+        postponeProbe();
+        if (hasAcknowledged) {
+            outage.reset();
+        }
+    }
+
+    /** Sends the acknowledgements that are waiting. */
+    void flush() {
+        var current = subscription;
+        if (current != null) {
+            current.flush();
+        }
+    }
+
+    void close() {
+        isClosed = true;
+        var current = subscription;
+        if (current != null) {
+            current.onEnd(() -> {}); // A late event of this subscription must not change the status.
+            current.close();
+        }
+    }
+
+    private void subscribe() {
+        try {
+            if (subscription != null) {
+                return; // Another worker has just done it.
+            }
+            runner.check(queues.hasPartitions());
+            var problem = runner.calls.watchdog.problem();
+            if (problem != null) {
+                throw new SQLException(problem); // A transaction is still waiting.
+            }
+            handover.noteJoined();
+            open(false);
+        } catch (SQLException | IOException | TimeoutException | ShutdownSignalException error) {
+            retryAfter(error instanceof SQLException ? "database" : "broker", Outage.describe(error));
+        } finally {
+            isSubscribing.set(false);
+        }
+    }
+
+    /** Follows a resignation, because only leaving shows whether the queue has another consumer. */
+    private void subscribeIfUnattended() {
+        try {
+            if (!isClosed) {
+                open(true);
+            }
+        } catch (IOException | TimeoutException | ShutdownSignalException error) {
+            retryAfter("broker", Outage.describe(error));
+        } finally {
+            isSubscribing.set(false);
+        }
+    }
+
+    private void open(boolean ifUnattended) throws IOException, TimeoutException {
+        var connection = broker.connect();
+        Subscription opened = null;
+        try {
+            if (ifUnattended && !Integer.valueOf(0).equals(queues.countConsumers(connection))) {
+                return;
+            }
+            opened = queues.subscribe(connection, jobs, handover::noteRedelivery);
+        } finally {
+            if (opened == null) {
+                connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
+            }
+        }
+        adopt(opened);
+    }
+
+    private void adopt(Subscription opened) {
+        subscription = opened;
+        if (isClosed) {
+            opened.close();
+            return;
+        }
+        health.clear(broker);
+        postponeProbe();
+        opened.onEnd(() -> {
+            retryAfter(LEFT.equals(opened.endReason()) ? "starting" : "broker", opened.endReason());
+            subscription = null;
+            Background.THREADS.execute(opened::close); // Another process can then take over.
+        });
+        supervise(opened);
+    }
+
+    /** Gives up the subscription when it is time, which the workers cannot do while they wait for the database. */
+    private void supervise(Subscription current) {
+        Background.after(SUPERVISION_MILLIS, () -> {
+            if (isClosed || current.endReason() != null) {
+                return;
+            }
+            if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()))
+                    && isSubscribing.compareAndSet(false, true)) {
+                current.flush();
+                current.end(LEFT);
+                Background.after(DEPARTURE_MILLIS, this::subscribeIfUnattended);
+            } else {
+                supervise(current);
+            }
+        });
+    }
+
+    private void retryAfter(String reason, String detail) {
+        health.set(broker, reason, detail);
+        subscribeAt = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(outage.delayAfter(detail));
+    }
+
+    private void postponeProbe() {
+        probeAt = System.nanoTime() + PROBE_NANOS;
+    }
+
+    private static boolean isDue(long time) {
+        return System.nanoTime() - time >= 0;
+    }
+}

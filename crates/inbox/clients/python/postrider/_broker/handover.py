@@ -1,0 +1,66 @@
+"""Collects what `must_resign` needs to know about the other consumers of a queue.
+
+RabbitMQ does not count the standbys of a quorum queue, so a count cannot show that a loop is the last.
+"""
+
+import math
+import random
+import time
+from collections.abc import Callable
+
+from .._telemetry.status import Status
+from .._watchdog.judge import Peers, is_overdue, must_resign
+
+#: The longest pause in seconds before the consumers are counted. It is random, so that loops with the same
+#: outage leave one after another.
+_SPREAD = 2
+
+LEFT = "the queue is left to other consumers"
+
+
+class LeftError(Exception):
+    """The loop has no subscription, because other consumers may be able to work."""
+
+
+class ResignedError(LeftError):
+    """The loop has just given up its subscription."""
+
+
+class Handover:
+    def __init__(self, deadline: float, partitions: bool) -> None:
+        self._deadline = deadline
+        self._partitions = partitions
+        self._joined_at = -math.inf
+        self._redelivered_at = -math.inf
+        #: The last count of the other consumers in this outage.
+        self._others: int | None = None
+        self._count_at: float | None = None
+
+    def note_joined(self) -> None:
+        """Notes that this loop or another subscribes."""
+        self._joined_at = time.monotonic()
+
+    def note_redelivery(self) -> None:
+        self._redelivered_at = time.monotonic()
+
+    def check(self, status: Status, holds: Callable[[], bool], count: Callable[[], int | None]) -> None:
+        """Raises if the loop must give up its subscription. `count` asks for the number of all consumers."""
+        if not is_overdue(status._unable_for(), self._deadline, holds()):
+            self._others = self._count_at = None
+            return
+        if self._count_at is None:
+            # The application may have seeded the global generator.
+            self._count_at = time.monotonic() + random.SystemRandom().uniform(0, _SPREAD)
+        if time.monotonic() < self._count_at:
+            return
+        consumers, self._count_at = count(), None
+        if consumers == 0:
+            return  # A quorum queue reports that if its leader is slow.
+        others = None if consumers is None else consumers - 1
+        if others is not None and self._others is not None and others > self._others:
+            self.note_joined()
+        self._others, now = others, time.monotonic()
+        peers = Peers(now - self._joined_at, now - self._redelivered_at, self._partitions)
+        if must_resign(status._unable_for(), self._deadline, holds(), peers):
+            self.note_joined()  # The loop may return at once, if the queue has no other consumer.
+            raise ResignedError(f"{LEFT}: {status.detail}")
