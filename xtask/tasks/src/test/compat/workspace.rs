@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::process;
 
 use super::omissions;
 
@@ -71,9 +70,7 @@ pub(super) fn assemble(
     // In a shared target directory, only the version tells Cargo that these crates are not those of the checkout.
     let line = format!("\nversion = \"{version}");
     write(&folder.join("Cargo.toml"), &manifest.replacen(&line, &format!("{line}+{name}"), 1))?;
-    process::run(
-        Command::new("cp").args(["-pR", "real", REAL]).current_dir(folder.join("crates/inbox/tests")),
-    )?;
+    run(Command::new("cp").args(["-pR", "real", REAL]).current_dir(folder.join("crates/inbox/tests")))?;
     // The Rust example installs the library from Git.
     git(&folder, &["init", "--quiet"])?;
     git(&folder, &["add", "--all"])?;
@@ -124,8 +121,8 @@ fn copy(root: &Path, revision: Option<&str>, paths: &[String], folder: &Path) ->
         Some(revision) => pack.args(["archive", "--output"]).arg(&archive).arg(revision),
         None => pack.arg("-cf").arg(&archive),
     };
-    process::run(pack.args(paths).current_dir(root))?;
-    process::run(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder))?;
+    run(pack.args(paths).current_dir(root))?;
+    run(Command::new("tar").arg("-xf").arg(&archive).current_dir(folder))?;
     fs::remove_file(&archive).with_context(|| format!("remove {}", archive.display()))
 }
 
@@ -141,9 +138,15 @@ fn commit(root: &Path, revision: &str) -> Result<String> {
 }
 
 fn git(root: &Path, arguments: &[&str]) -> Result<String> {
-    let output = Command::new("git").args(arguments).current_dir(root).output().context("start git")?;
-    ensure!(output.status.success(), "run git: {}", String::from_utf8_lossy(&output.stderr).trim());
-    String::from_utf8(output.stdout).context("read Git's output")
+    run(Command::new("git").args(arguments).current_dir(root))
+}
+
+/// Returns a command's output. The command is not printed, because it can name every file of the checkout.
+fn run(command: &mut Command) -> Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command.output().with_context(|| format!("start {program}"))?;
+    ensure!(output.status.success(), "run {program}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    String::from_utf8(output.stdout).with_context(|| format!("read the output of {program}"))
 }
 
 fn read(file: &Path) -> Result<String> {
