@@ -10,6 +10,7 @@ pub(crate) mod outbox;
 mod partitions;
 pub(crate) mod rehearsal;
 mod retry;
+mod selection;
 mod sent_rows;
 pub(crate) mod skipped;
 
@@ -28,6 +29,7 @@ pub use inbox::{inbox_prunable, prune_inbox};
 pub use mark::{MarkPass, Marked, check_older_rows, mark_published, mark_rows};
 pub use outbox::outbox_prune;
 pub use partitions::{check_partitions, oldest_partition};
+pub use selection::record_first_selection;
 pub use sent_rows::Acknowledged;
 pub use skipped::give_up_older_rows;
 

@@ -9,8 +9,8 @@ use tokio_postgres::Row;
 
 use super::delivered::{DeliveredXid, Limits, published_xid, published_xid_after_stop, quarantined_rows};
 use super::retry::{SETTINGS, retry_while_locked};
-use super::sent_rows;
 use super::skipped::undecided_rows;
+use super::{selection, sent_rows};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -64,6 +64,7 @@ pub async fn mark_rows(admin: &Admin, target: &RelayTarget, pass: MarkPass<'_>) 
     let Some(marking) = target.marking() else { return Ok(Marked::default()) };
     let what = action(marking);
     admin.set(what, SETTINGS).await?;
+    selection::follow(admin, target).await?;
     let (mut rows, mut limits) = (0, None);
     for outbox in source::outboxes(admin, target, target.mapping()).await? {
         let (table, role) = (&outbox.name, quoted(&admin.0.server.user));
@@ -206,8 +207,9 @@ pub async fn check_older_rows(admin: &Admin, target: &RelayTarget) -> Result<Vec
             Err(error) => return Err(error),
         }
         let what = format!("{} has unsent rows that may be older than the relay", outbox.name);
-        let why = "the relay neither sends nor marks them; stop your poller and run postrider init --existing publish to \
-            send them, or give them up with postrider init --existing skip";
+        let why = "the relay neither sends nor marks them, and the same applies to rows that earlier settings left out; to \
+            take over from your poller, stop it and run postrider init --existing publish; otherwise send the rows with \
+            postrider replay if they are needed, and then let the relay mark them with postrider init --existing skip";
         problems.push(FatalProblem::new(Reason::ExistingRows, what, why));
     }
     Ok(problems)

@@ -21,6 +21,8 @@ pub enum Skipped<'a> {
     Existing,
     /// All rows that exist now. Nobody has decided about them, so they must not be marked as published.
     Undecided,
+    /// The rows that exist now and are updated later. A backfill has left some rows out, which an update can make unsent again.
+    UpdatedLater,
     /// The rows that were written since the relay's last checkpoint.
     SinceCheckpoint,
     /// The rows of a dismissed gap.
@@ -35,11 +37,13 @@ impl Skipped<'_> {
         }
         let (numbers, at) = match self {
             Self::Existing | Self::Undecided => ([None, Some(0), None], None),
+            // No transaction is below the end of this range, so only the event time selects its rows.
+            Self::UpdatedLater => ([None, None, Some(0)], None),
             Self::SinceCheckpoint => ([None; 3], None),
             Self::Gap(gap) => ([gap.relation.map(u64::from), Some(gap.from), gap.to], gap.at.as_deref()),
         };
         let given_up = match (self, numbers) {
-            (Self::Undecided, _) => Some("false"),
+            (Self::Undecided | Self::UpdatedLater, _) => Some("false"),
             (_, [None, Some(0), _]) => Some("true"),
             _ => None,
         };
@@ -74,7 +78,9 @@ pub(super) async fn undecided_rows(
     {
         return Ok(None);
     }
-    Ok(Some(in_skipped_range(slot, outbox, "s.relation is null and s.from = 0", "s.given_up is not null")))
+    let is_undecided = r#"coalesce(not s.given_up,
+        s.relation is null and s.from = 0 and (r.skipped @> '[{"given_up": true}]') is not true)"#;
+    Ok(Some(in_skipped_range(slot, outbox, is_undecided, "s.given_up is not null")))
 }
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.

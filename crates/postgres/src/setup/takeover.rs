@@ -63,8 +63,8 @@ pub async fn remove_unused(
 /// Whether a relay that is not running would send events whose rows are already marked or deleted. A relay marks only what it
 /// has acknowledged, so another program has finished those rows.
 ///
-/// This is proven if more events are pending than rows are unmarked. The result is false if the server cannot count them
-/// within a few seconds.
+/// This is proven if more events are pending than rows are unmarked. The result is false if the role may not count them,
+/// or if that takes more than a few seconds.
 pub async fn would_repeat(
     admin: &Admin,
     target: &RelayTarget,
@@ -97,6 +97,7 @@ pub async fn would_repeat(
     };
     match admin.rehearse(WHAT, compare).await {
         Err(Error::Standby { .. }) => Ok(false),
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => Ok(false),
         Err(error) if error.is_cancelled() || error.is_conflict() => Ok(false),
         result => result,
     }

@@ -88,6 +88,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     }
     summary.print_schema();
     match (init.existing, is_new) {
+        (Some(cli::Existing::Publish), true) => prune::record_first_selection(&admin, &target).await?,
         (None, true) => Skipped::Undecided.record(&admin, target.slot()).await?,
         (Some(cli::Existing::Skip), true) => Skipped::Existing.record(&admin, target.slot()).await?,
         (Some(cli::Existing::Skip), false) => prune::give_up_older_rows(&admin, target.slot()).await?,

@@ -104,14 +104,24 @@ fn filter_without_match(
     values.sort();
     values.dedup();
     let similar = values.iter().flatten().find(|value| wanted.iter().any(|text| is_similar(text, value)));
+    let has_operator = wanted.iter().any(|text| has_operator(text));
     let why = if let Some(value) = similar {
         format!("a filter names one exact value; did you mean {column}={value}?")
+    } else if has_operator {
+        "a filter names one exact value, and has no patterns or operators; write one filter for each value"
+            .to_owned()
     } else {
         let values: Vec<_> =
             values.iter().take(LISTED_MAX).map(|value| value.as_deref().unwrap_or("null")).collect();
         format!("in those rows, the column {column:?} has values such as {}", values.join(", "))
     };
-    Some(Doubt { what, why, is_serious: similar.is_some() })
+    Some(Doubt { what, why, is_serious: similar.is_some() || has_operator })
+}
+
+/// Whether the text of a filter looks like a pattern, a negation or a piece of SQL.
+fn has_operator(text: &str) -> bool {
+    let text = text.trim();
+    text.contains(['*', '%']) || text.contains("'::") || text.starts_with(['!', '~']) || text.ends_with(';')
 }
 
 /// Whether the text of a filter was probably meant to match `value`. It may be in another case, or a part of a list.
@@ -143,8 +153,8 @@ fn unlisted_values(
     };
     (!others.is_empty()).then(|| Doubt {
         what: format!("{table} has rows that a backfill would not send: {}", describe(column, &others)),
-        why: "add their values to outbox.unpublished_values if they still have to be sent; otherwise give the rows a final \
-            status"
+        why: "if they still have to be sent, add their values to outbox.unpublished_values before the takeover; \
+            otherwise give the rows a final status"
             .to_owned(),
         is_serious: others.iter().any(|(value, _)| value.as_deref().is_some_and(is_unsent)),
     })

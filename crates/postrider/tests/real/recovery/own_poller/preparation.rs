@@ -100,6 +100,32 @@ async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<
 }
 
 #[tokio::test]
+async fn a_row_that_was_left_out_is_not_marked_when_it_is_selected_later() -> Result<()> {
+    // The first row fails, or does not match the filter, during the takeover.
+    for (row, change, setting) in [
+        ("status = 9", "update events set status = 0 where id = 1", ("outbox.only", "live=true")),
+        ("status = 9", "", ("outbox.unpublished_values", "0,1,9")),
+        ("live = false", "", ("outbox.only", "")),
+    ] {
+        let mut env = with_rows("selected later", "(1, 0), (2, 0)").await?;
+        env.execute(&format!("update events set {row} where id = 1")).await?;
+        use_status(&mut env);
+        env.set("outbox.only", "live=true");
+        expect(&env.admin, "init --existing publish", 0).await?;
+        env.grant().await?;
+        env.execute(&format!("{change}; insert into events values (3)")).await?;
+        env.set(setting.0, setting.1);
+        let mut relay = env.start_relay().await?;
+        relay.wait_log("has unsent rows that may be older than the relay", LIMIT).await?;
+        env.wait_message("3").await?;
+        relay.expect_drain().await?;
+        let marked = "select string_agg(id::text, ' ' order by id) from events where status = 2";
+        assert_eq!(env.text(marked).await?, "2 3", "{row}, {setting:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn settings_that_would_leave_out_unsent_rows_are_refused() -> Result<()> {
     let mut env = with_rows("left out", "(1, 2), (2, 2), (3, 1), (4, 0)").await?;
     let (config, _) = expect(&env.admin, "config --from-table events", 0).await?;
@@ -107,6 +133,7 @@ async fn settings_that_would_leave_out_unsent_rows_are_refused() -> Result<()> {
     for (filter, phrase) in [
         ("status=0", "look unsent: 1 with status=1"),
         ("live=new", "would ignore every event"),
+        ("event_type=pla*", "has no patterns"),
         ("event_type=PLACED", "did you mean event_type=placed?"),
     ] {
         let program = env.admin.clone().set("outbox.only", filter);
