@@ -138,17 +138,22 @@ fn not_read(inspection: &Inspection, target: &RelayTarget) -> Option<FatalProble
 }
 
 fn polled_with_other_settings(inspection: &Inspection) -> Option<FatalProblem> {
-    let poller = inspection.poller().filter(|poller| poller.leased)?;
-    // An earlier release does not record its mapping, and ignores the recorded routes.
-    let is_current = poller.relay_version.as_deref() == Some(env!("CARGO_PKG_VERSION"));
-    let mapping = inspection.coverage.as_ref()?.life_cycles.mapping.as_deref().filter(|_| is_current);
+    let (poller, recorded) =
+        (inspection.poller()?, inspection.coverage.as_ref()?.life_cycles.mapping.as_deref());
+    let mapping = if poller.leased {
+        // An earlier release does not record its mapping, and ignores the recorded routes.
+        recorded.filter(|_| poller.relay_version.as_deref() == Some(env!("CARGO_PKG_VERSION")))
+    } else {
+        // The relay gives up its lease for a moment when `init` changes a route.
+        Some(recorded?)
+    };
     let differs = |entry: &Entry| {
         entry.state == State::Added
             && !entry.is_neglected()
             && !mapping.is_some_and(|hash| entry.is_offered_to(hash))
     };
     let tables = comma_list(entries(inspection).filter(|(_, entry)| differs(entry)).map(|(name, _)| name));
-    let what = format!("the running relay sends the events of {tables} with its own settings");
+    let what = format!("the relay sends the events of {tables} with its own settings");
     let why = "if they need other columns, routes or formats, the application must not write them until a relay that lists \
         their table has taken over";
     (!tables.is_empty()).then(|| FatalProblem::new(Reason::NoTable, what, why))
