@@ -80,16 +80,23 @@ pub(super) async fn undecided_rows(
     }
     let is_undecided = r#"coalesce(not s.given_up,
         s.relation is null and s.from = 0 and (r.skipped @> '[{"given_up": true}]') is not true)"#;
-    Ok(Some(in_skipped_range(slot, outbox, is_undecided, "s.given_up is not null")))
+    // A time without a zone may be a local time, which is up to 14 hours ahead of UTC.
+    let time = format!(
+        "({} - case when s.given_up is not null and pg_typeof({}) = 'timestamp'::regtype
+           then interval '14 hours' else interval '0' end)",
+        event_time(outbox),
+        outbox.time().as_deref().unwrap_or("null")
+    );
+    Ok(Some(in_skipped_range(slot, is_undecided, &time, "s.given_up is not null")))
 }
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
-    in_skipped_range(slot, outbox, "true", &may_have_changed(slot, outbox))
+    in_skipped_range(slot, "true", &event_time(outbox), &may_have_changed(slot, outbox))
 }
 
-/// An SQL condition that holds if the row `o` may be in a range `s` that satisfies `selected`. The condition `without_time`
-/// decides about a later row that has no event time.
+/// An SQL condition that holds if the row `o` may be in a range `s` that satisfies `selected`. A row with a later
+/// transaction id is judged by the expression `time`, or by the condition `without_time` if that is null.
 ///
 /// Release 0.1 did not record skipped ranges. A row that is older than the schema therefore counts as skipped, unless a
 /// backfill has sent it or a recorded range covers it. The age of the schema is read from the catalog row of the column
@@ -101,7 +108,7 @@ pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
 /// - If the range was recorded in another cluster, its transaction ids and table OID are ignored. It then matches every
 ///   restored row, and every row whose event time is at or before the end of the range.
 /// - A range from release 0.3 does not name its cluster, so the lower bound of a range is never applied to a restored row.
-fn in_skipped_range(slot: &str, outbox: &Outbox, selected: &str, without_time: &str) -> String {
+fn in_skipped_range(slot: &str, selected: &str, time: &str, without_time: &str) -> String {
     format!(
         r#"exists (select from postrider.relay r, lateral (
              select * from jsonb_to_recordset(r.skipped) s
@@ -118,7 +125,6 @@ fn in_skipped_range(slot: &str, outbox: &Outbox, selected: &str, without_time: &
         is_restored = may_be_restored(),
         schema_xid = full_xid("a.xmin"),
         xid = full_xid("o.xmin"),
-        time = event_time(outbox),
     )
 }
 

@@ -15,7 +15,7 @@ use crate::source::backfill::Backfill;
 use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::{comma_list, double_quoted, literal};
-use crate::sql::target::RelayTarget;
+use crate::sql::target::{Marking, RelayTarget};
 use crate::{preflight, source};
 
 const WHAT: &str = "compare the pending events with the outbox";
@@ -84,10 +84,16 @@ pub async fn would_repeat(
         let outboxes = source::outboxes(admin, target, target.mapping()).await?;
         let mut surplus = copies + count_pending(admin, target, inspection, &outboxes).await?;
         for outbox in &outboxes {
+            let is_unfinished = match marking {
+                // The relay also sends a row that was inserted with a status that is not listed.
+                Marking::Status { column, published, .. } => {
+                    format!("o.{} is distinct from {}", double_quoted(column), literal(published))
+                }
+                _ => Mark::find(outbox, marking)?.is_unmarked,
+            };
             let unmarked = format!(
-                "select count(*) from (select from {} o where {} and {} >= {} limit {surplus}) unmarked",
+                "select count(*) from (select from {} o where {is_unfinished} and {} >= {} limit {surplus}) unmarked",
                 outbox.from(),
-                Mark::find(outbox, marking)?.is_unmarked,
                 full_xid("o.xmin"),
                 checkpoint.unwrap_or(0)
             );

@@ -76,6 +76,13 @@ async fn a_prepared_relay_does_not_repeat_what_the_poller_has_sent_since() -> Re
 async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<()> {
     for gives_up in [false, true] {
         let mut env = with_rows("older rows", "(1, 0), (2, 0)").await?;
+        if gives_up {
+            // Neither a local time nor the lack of any time may make the claimed row look new.
+            env.execute(
+                "alter table events add occurred_at timestamp default (now() at time zone 'Asia/Tokyo')",
+            )
+            .await?;
+        }
         expect(&env.admin, "init", 0).await?;
         env.grant().await?;
         env.execute("update events set status = 1 where id = 2").await?;
