@@ -34,6 +34,7 @@ const TEST_SOURCES: &[&str] = &[
     include_str!("../recovery/prune.rs"),
     include_str!("../services/changes.rs"),
     include_str!("../services/mod.rs"),
+    include_str!("../services/rollbacks.rs"),
     include_str!("../messages/local_times.rs"),
     include_str!("broker.rs"),
     include_str!("database.rs"),

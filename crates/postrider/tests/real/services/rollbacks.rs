@@ -51,6 +51,7 @@ async fn the_table_is_named_until_init_completes_its_removal() -> Result<()> {
     for (line, code) in [("status", 0), ("doctor", 0), ("recover", 1)] {
         expect_notice(&env.admin, line, code, NOT_READ).await?;
     }
+    expect_notice(&env.admin, "doctor", 0, "PR-118").await?;
     expect_notice(&env.admin, "init --source polling", 1, "completes the removal").await?;
     let for_earlier_releases = format!(
         "select postrider.check_coverage('{}', '{{postrider.outbox}}') #>> '{{gaps,0,table}}'",
