@@ -129,7 +129,12 @@ pub(crate) async fn select_rows(
     let mut unmarked = BTreeMap::new();
     if let Some(marking) = target.marking() {
         for outbox in &outboxes {
-            unmarked.insert(outbox.oid, Mark::find(outbox, marking)?.is_unmarked);
+            match Mark::find(outbox, marking) {
+                Ok(mark) => unmarked.insert(outbox.oid, mark.is_unmarked),
+                // A table that has left the outbox need not have the column. None of its rows is marked then.
+                Err(_) if outside.contains(&outbox.oid) => continue,
+                Err(problem) => return Err(problem.into()),
+            };
         }
     }
     let has_coverage = inspection.has_coverage;
