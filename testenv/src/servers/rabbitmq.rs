@@ -22,8 +22,8 @@ use tokio::time::timeout;
 use crate::install::versions::{self, Versions};
 use crate::process::account::Account;
 use crate::process::port::Port;
-use crate::process::seed;
 use crate::process::work_dir::{WorkDir, last_lines};
+use crate::process::{children, seed};
 use crate::servers::rabbitmq::ctl::{Ctl, PrivateTool};
 use crate::servers::rabbitmq::epmd::Epmd;
 use crate::servers::{economy, url};
@@ -217,7 +217,16 @@ impl RabbitMq {
 
     /// Freezes the node with all its processes: its connections stay open and silent.
     pub fn pause(&self) -> Result<()> {
-        killpg(self.group()?, Signal::SIGSTOP).context("freeze RabbitMQ")
+        let leader = self.group()?;
+        killpg(leader, Signal::SIGSTOP).context("freeze RabbitMQ")?;
+        // The signal takes effect when one thread of a process is scheduled. Until then, the other threads keep answering.
+        let deadline = Instant::now() + Duration::from_secs(2);
+        for process in children::of(leader)?.into_iter().chain([leader]) {
+            while !children::is_stopped(process) && !children::is_gone(process) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        Ok(())
     }
 
     /// Resumes a frozen node.
