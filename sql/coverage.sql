@@ -72,7 +72,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');
@@ -96,16 +96,17 @@ begin for attempt in 1..5 loop declare step text; begin
         order by array_position(owned_like, proname::text) limit 1;
 -- The statements begin here.
 
--- Extends the 32-bit ID of a finished transaction to 64 bits. The result can be too high for a row that was frozen more
--- than 2^32 transactions ago, which errs on the side of keeping the row.
+-- The result can be too high for a row that was frozen more than 2^32 transactions ago, which errs on the side of keeping
+-- the row.
 create or replace function postrider.full_xid(id xid) returns bigint
 language sql stable set search_path = pg_catalog, pg_temp as $$
     select case when low < 3 then 0 else next - ((next - low) & 4294967295) end
     from (select id::text::bigint, pg_snapshot_xmax(pg_current_snapshot())::text::bigint) x (low, next)
 $$;
+comment on function postrider.full_xid is 'Internal: extends the 32-bit ID of a finished transaction to 64 bits.';
 
--- Asks the server whether the publication sends changes under this table's name. Returns null before PostgreSQL 19,
--- which is the first version that answers for a single table, and if the answer has to wait for a lock on the table.
+-- The result is null before PostgreSQL 19, which is the first version that answers for a single table, and if the answer
+-- has to wait for a lock on the table.
 create or replace function postrider.is_published(publication text, relation oid) returns boolean
 language plpgsql stable set search_path = pg_catalog, pg_temp set lock_timeout = '1ms' as $$
 begin
@@ -117,9 +118,11 @@ exception when lock_not_available then
     return null;
 end
 $$;
+comment on function postrider.is_published is
+    'Internal: asks the server whether the publication sends changes under this table''s name.';
 
--- Returns the observation of the outbox tables. A name that no longer exists is resolved through the recorded OID, so
--- that a renamed table is still found. Reads only catalogs and does not wait for table locks.
+-- The result is an observation. A name that no longer exists is resolved through the recorded OID, so that a renamed table
+-- is still found. The function reads only catalogs and does not wait for table locks.
 create or replace function postrider.observe_coverage(publication text, tables text[], recorded jsonb) returns jsonb
 language plpgsql stable
 set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan set jit = off as $$
@@ -203,8 +206,10 @@ begin
         from tree t, lateral (select * from pg_class where oid = t.relation limit 1) c);
 end
 $$;
+comment on function postrider.observe_coverage is
+    'Internal: returns the catalog rows that connect the outbox tables to the publication.';
 
--- Observes the tables for either source. A polling relay has no publication, and its links are triggers (polling.sql).
+-- A polling relay has no publication, and its links are triggers (polling.sql).
 create or replace function postrider.observe_source(slot_name text, publication text, tables text[], recorded jsonb)
 returns jsonb language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
@@ -214,9 +219,10 @@ begin
     return postrider.observe_coverage(publication, tables, recorded);
 end
 $$;
+comment on function postrider.observe_source is
+    'Internal: returns the catalog rows that connect the outbox tables to a relay of either source.';
 
--- Returns the transaction that created a table, and the transaction and command that created its current storage. They
--- are read from the catalog rows of a system column, which no later DDL changes.
+-- The results are read from the catalog rows of a system column, which no later DDL changes.
 create or replace function postrider.table_history(relation oid,
     out created bigint, out stored bigint, out stored_command bigint)
 language sql stable set search_path = pg_catalog, pg_temp as $$
@@ -227,10 +233,12 @@ language sql stable set search_path = pg_catalog, pg_temp as $$
     left join pg_attribute t on t.attrelid = c.reltoastrelid and t.attnum = -1
     where c.oid = relation
 $$;
+comment on function postrider.table_history is
+    'Internal: returns the transaction that created a table, and the transaction and command that created its storage.';
 
--- Returns true if REPACK (CONCURRENTLY) created the table's current storage. It switches to the new indexes one command
--- before it switches to the new table, whereas ALTER TABLE rebuilds the indexes afterwards. A command number is valid
--- only while xmax is 0, and a crash or a promotion can reset it to 0.
+-- A concurrent REPACK switches to the new indexes one command before it switches to the new table, whereas ALTER TABLE
+-- rebuilds the indexes afterwards. A command number is valid only while xmax is 0, and a crash or a promotion can reset it
+-- to 0.
 create or replace function postrider.was_repacked(relation oid) returns boolean
 language sql stable set search_path = pg_catalog, pg_temp as $$
     select current_setting('server_version_num')::integer >= 190000 and exists (
@@ -243,9 +251,11 @@ language sql stable set search_path = pg_catalog, pg_temp as $$
             and i.xmax = '0' and coalesce(toast.xmax, c.xmax) = '0'
             and nullif(i.cmin::text::bigint, 0) + 1 = coalesce(toast.cmin, c.cmin)::text::bigint)
 $$;
+comment on function postrider.was_repacked is
+    'Internal: returns true if REPACK (CONCURRENTLY) created the table''s current storage.';
 
--- Lists the objects through which a statement on a table would run an untrusted role's code with the current role's
--- privileges. "command" is select, insert, update or delete. "function" is the function that the role owns, if any.
+-- The untrusted code would have the current role's privileges. "command" is select, insert, update or delete. "function"
+-- is the function that the untrusted role owns, if any.
 --
 -- A role is trusted if it is a member of the current role, or of the role that installed these functions. The binary
 -- also runs this query by itself, where the function is not installed, so it must not refer to the schema postrider.
@@ -360,9 +370,11 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
         where n.nspname = 'postrider' and p.proname = 'check_coverage' and pg_has_role(controller, p.proowner, 'member'))
     order by 1, 2
 $$;
+comment on function postrider.untrusted_code is
+    'Internal: lists the objects through which a statement on a table would run an untrusted role''s code.';
 
--- Fails with insufficient_privilege if untrusted_code finds anything. If another role owns the table or a partition, it
--- first takes a lock that keeps that role from adding such code until the transaction ends, but does not delay writers.
+-- If another role owns the table or a partition, the function first takes a lock that keeps that role from adding untrusted
+-- code until the transaction ends, but does not delay writers.
 create or replace function postrider.require_trusted_code(relation oid, command text) returns void
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -385,8 +397,9 @@ begin
     end if;
 end
 $$;
+comment on function postrider.require_trusted_code is
+    'Internal: fails with insufficient_privilege if untrusted_code finds anything.';
 
--- Returns true if the table provably had no rows when the link was created.
 create or replace function postrider.was_empty(relation oid, link jsonb) returns boolean
 language plpgsql
 set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off
@@ -438,17 +451,19 @@ exception when no_data_found or insufficient_privilege or lock_not_available the
     return empty;
 end
 $$;
+comment on function postrider.was_empty is
+    'Internal: returns true if the table provably had no rows when a catalog row connected it to the relay.';
 
--- The same for the relay, which may lack SELECT on an outbox table. It reads no user column. It refuses the caller's own
--- tables, which the caller can examine directly.
+-- This function reads no user column. It refuses the caller's own tables, which the caller can examine directly.
 create or replace function postrider.was_empty_as_owner(relation oid, link jsonb) returns boolean
 language sql security definer set search_path = pg_catalog, pg_temp as $$
     select case when c.relkind = 'r' and has_table_privilege(session_user, 'postrider.relay', 'select')
         and not pg_has_role(session_user, c.relowner, 'member') then postrider.was_empty(relation, link) else false end
     from pg_class c where c.oid = relation
 $$;
+comment on function postrider.was_empty_as_owner is
+    'Internal: calls was_empty for the relay, which may lack SELECT on an outbox table.';
 
--- Compares one observed table or partition with the record. Returns why its coverage is not proven, or null if it is.
 create or replace function postrider.gap_cause(relation oid, observed jsonb, recorded jsonb) returns text
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -508,9 +523,11 @@ begin
     return null;
 end
 $$;
+comment on function postrider.gap_cause is
+    'Internal: compares a table or partition with the record, and returns why its coverage is not proven, or null.';
 
--- Returns the gaps of replaced tables and detached partitions, which may have lost coverage before they left the outbox.
--- They are observed under their current names. "remaining" describes the relations that are still part of the outbox.
+-- A relation may have lost coverage before it left the outbox. It is observed under its current name. "remaining" describes
+-- the relations that are still part of the outbox.
 create or replace function postrider.departed_gaps(slot_name text, publication text, tables text[], recorded jsonb,
     remaining jsonb, checkpoint_xid bigint)
 returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off as $$
@@ -534,16 +551,17 @@ returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off a
         'from', case when recorded ? key then checkpoint_xid else 0 end)), '[]')
     from compared where cause is not null
 $$;
+comment on function postrider.departed_gaps is 'Internal: returns the gaps of replaced tables and detached partitions.';
 
--- Returns the OID of the table with this schema-qualified name, or null. It needs no privilege on the schema.
 create or replace function postrider.find_table(name text) returns oid
 language sql stable set search_path = pg_catalog, pg_temp as $$
     select c.oid from pg_class c
     where c.relnamespace = (select oid from pg_namespace where nspname = (parse_ident($1))[1]::name)
         and c.relname = (parse_ident($1))[2]::name and c.relkind in ('r', 'p')
 $$;
+comment on function postrider.find_table is
+    'Internal: returns the OID of the table with this schema-qualified name, or null. It needs no privilege on the schema.';
 
--- Lists a table and its partitions, each partition with the transaction that attached it. It takes no table locks.
 create or replace function postrider.table_tree(root oid) returns table (relation oid, attached bigint)
 language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
     with recursive tree (relation, attached) as (
@@ -553,9 +571,11 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
         where (select relispartition from pg_class where oid = i.inhrelid))
     select * from tree
 $$;
+comment on function postrider.table_tree is
+    'Internal: lists a table and its partitions, each with the transaction that attached it. It takes no table locks.';
 
--- Returns false if the table and its partitions show no trace of a row. The statistics still count rows that were deleted
--- and vacuumed, and the size reveals those that the statistics do not count yet.
+-- The statistics still count rows that were deleted and vacuumed, and the size reveals those that the statistics do not
+-- count yet.
 create or replace function postrider.was_written(root oid) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp set lock_timeout = '2s' as $$
 begin
@@ -565,9 +585,11 @@ exception when lock_not_available then
     return true;
 end
 $$;
+comment on function postrider.was_written is
+    'Internal: returns false if the table and its partitions show no trace of a row.';
 
--- Returns the gaps of a table that the relay has not read since the transaction "since". "entry" is its life cycle.
--- A relation that has joined the table in the meantime may have brought older rows along.
+-- "entry" is the table's life cycle. A relation that has joined the table in the meantime may have brought older rows
+-- along.
 create or replace function postrider.unread_gaps(name text, entry jsonb, since bigint) returns jsonb
 language sql set search_path = pg_catalog, pg_temp set jit = off as $$
     select coalesce(jsonb_agg(jsonb_build_object('relation', t.relation::bigint, 'table', name, 'cause', 'table_added',
@@ -576,9 +598,11 @@ language sql set search_path = pg_catalog, pg_temp set jit = off as $$
     from coalesce(postrider.find_table(name), (entry ->> 'root')::oid, 0::oid) root, postrider.table_tree(root) t
     where (select case when entry @> '{"is_written": true}' then true else postrider.was_written(root) end)
 $$;
+comment on function postrider.unread_gaps is
+    'Internal: returns the gaps of a table that the relay has not read since the given transaction.';
 
--- Brings the entries of the tables that the relay does not read up to date. It remembers that a table has had rows,
--- because a vacuum and a crash can remove every trace of them. "is_foreign" says that the entries are from another cluster.
+-- An entry remembers that its table has had rows, because a vacuum and a crash can remove every trace of them. "is_foreign"
+-- says that the entries are from another cluster.
 create or replace function postrider.review_unread_tables(entries jsonb, is_foreign boolean) returns jsonb
 language sql set search_path = pg_catalog, pg_temp set jit = off as $$
     select entries || coalesce(jsonb_object_agg(e.key, case
@@ -592,10 +616,12 @@ language sql set search_path = pg_catalog, pg_temp set jit = off as $$
     from (select * from jsonb_each(entries) where is_foreign or value ?| '{unread_from, existing_from}' offset 0) e,
         coalesce(postrider.find_table(e.key), case when not is_foreign then (e.value ->> 'root')::oid end) root
 $$;
+comment on function postrider.review_unread_tables is
+    'Internal: updates the recorded entries of the tables that the relay does not read.';
 
--- Records in "entries" that the relay no longer reads the tables that are in the observation "before" but not in "after".
--- "is_foreign" says that "before" is from another cluster. The relay has read every event of the transactions below
--- "checkpoint_xid". If a table's links are unchanged, it will also read those below "followed_xid".
+-- The unread tables are those in the observation "before" but not in "after". "is_foreign" says that "before" is from
+-- another cluster. The relay has read every event of the transactions below "checkpoint_xid". If a table's links are
+-- unchanged, it will also read those below "followed_xid".
 create or replace function postrider.mark_unread_tables(slot_name text, publication text, entries jsonb, before jsonb,
     after jsonb, is_foreign boolean, checkpoint_xid bigint, followed_xid bigint)
 returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off as $$
@@ -617,9 +643,11 @@ returns jsonb language sql set search_path = pg_catalog, pg_temp set jit = off a
     from departed d, lateral (
         select d.name union select key from jsonb_object_keys(entries) key where postrider.find_table(key) = d.root) n
 $$;
+comment on function postrider.mark_unread_tables is
+    'Internal: records in the given entries that the relay no longer reads some tables.';
 
--- Returns the recorded gaps of a slot. A gap without "relation" concerns all tables. Replacing a slot only widens
--- gap_from and gap_to, as in earlier versions, and that is read as such a gap.
+-- A gap without "relation" concerns all tables. Replacing a slot only widens gap_from and gap_to, as in earlier versions,
+-- and that is read as such a gap.
 create or replace function postrider.recorded_gaps(slot_name text) returns jsonb
 language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 declare
@@ -639,9 +667,10 @@ begin
     return relay.details || jsonb_build_object('cause', 'slot_replaced', 'from', relay.gap_from, 'to', relay.gap_to);
 end
 $$;
+comment on function postrider.recorded_gaps is 'Internal: returns the recorded gaps of a slot.';
 
--- Replaces the gaps of a slot, merging those with the same table and cause. A gap without an end ends now. "copied"
--- marks a gap whose rows are in postrider.existing. The caller must hold the lock on the slot's row.
+-- A gap without an end ends now. "copied" marks a gap whose rows are in postrider.existing. The caller must hold the lock
+-- on the slot's row.
 create or replace function postrider.store_gaps(slot_name text, gaps jsonb) returns void
 language sql set search_path = pg_catalog, pg_temp as $$
     update postrider.relay set (gap_from, gap_to, gap_details) = (
@@ -655,8 +684,10 @@ language sql set search_path = pg_catalog, pg_temp as $$
             group by 1, 2, 3 order by 1, 2, 3) m)
     where slot = slot_name
 $$;
+comment on function postrider.store_gaps is
+    'Internal: replaces the gaps of a slot, merging those with the same table and cause.';
 
--- Checks the coverage of a slot's outbox tables, by default the recorded ones. The modes are:
+-- The tables default to the recorded ones. The modes are:
 --   'read'    changes nothing;
 --   'record'  stores the result, and leaves recorded tables that are not in the list as they are;
 --   'stream'  also removes those tables. Only the session that holds the slot knows which tables are being read. With
@@ -884,9 +915,11 @@ begin
                 and not (select relispartition from pg_class where oid = i.inhrelid)));
 end
 $$;
+comment on function postrider.check_coverage is
+    'Internal: checks that every row of a slot''s outbox tables has reached the relay, and reports or records the gaps.';
 
--- Returns a value that changes with the cluster, when the slot is recorded again, and when a relay of an earlier release
--- starts. Those releases do not know postrider.acknowledgement, but they all change delivered_lsn.
+-- The value changes with the cluster, when the slot is recorded again, and when a relay of an earlier release starts. Those
+-- releases do not know postrider.acknowledgement, but they all change delivered_lsn.
 create or replace function postrider.position_origin(slot_name text) returns text
 language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
@@ -894,8 +927,9 @@ begin
         from postrider.relay where slot = slot_name);
 end
 $$;
+comment on function postrider.position_origin is
+    'Internal: returns a value that identifies the state of postrider.relay to which a stored position belongs.';
 
--- Returns the stored position of a slot, or null if it has none from this server's history.
 create or replace function postrider.stored_position(slot_name text) returns pg_lsn
 language plpgsql stable security definer set search_path = pg_catalog, pg_temp set row_security = off
 set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off
@@ -905,9 +939,11 @@ begin
         from postrider.acknowledgement where slot = slot_name order by lsn desc limit 1);
 end
 $$;
+comment on function postrider.stored_position is
+    'Internal: returns the stored position of a slot, or null if it has none from this server''s history.';
 
--- Stores a position, or the stored one again if that is higher. It may be called by any role that may update
--- postrider.relay, so that roles which were set up for an earlier release need no further grant.
+-- Any role that may update postrider.relay may call this function, so that roles which were set up for an earlier release
+-- need no further grant.
 create or replace function postrider.store_position(slot_name text, delivered pg_lsn) returns void
 language plpgsql security definer set search_path = pg_catalog, pg_temp set row_security = off
 set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off
@@ -933,11 +969,12 @@ begin
     end if;
 end
 $$;
+comment on function postrider.store_position is
+    'Internal: stores a slot''s position, or the stored one again if that is higher.';
 
--- For each relay and each table or partition that it reads, returns the transaction ID below which the relay has
--- delivered or quarantined every row. A row may be deleted only if that holds for all relays. "held" says why the ID
--- will not advance by itself. The caller may know that all transactions below known_xid ended before known_lsn.
--- A polling relay has its own copy of each row, so only its gaps hold rows back.
+-- The result has a row for each relay and each table or partition that it reads. An outbox row may be deleted only if it is
+-- below the ID of every relay. "held" says why the ID will not advance by itself. The caller may know that all transactions
+-- below known_xid ended before known_lsn. A polling relay has its own copy of each row, so only its gaps hold rows back.
 create or replace function postrider.delivered_below(own_slot text, own_tables text[] default null,
     known_xid bigint default null, known_lsn pg_lsn default null)
 returns table (slot text, relation oid, below bigint, held text)
@@ -990,6 +1027,8 @@ begin
     end loop;
 end
 $$;
+comment on function postrider.delivered_below is
+    'Internal: returns the transaction ID below which a relay has delivered or quarantined every row of a table.';
 
 -- Privileges on the schema and on postrider.relay control access, even where EXECUTE is not granted by default.
 grant execute on function postrider.full_xid, postrider.observe_coverage, postrider.table_history, postrider.was_empty,

@@ -40,7 +40,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');
@@ -66,8 +66,8 @@ begin for attempt in 1..5 loop declare step text; begin
 
 create schema if not exists postrider;
 
--- One row for each message and consumer. `completed` becomes true with the commit of the consumer's own
--- transaction (one phase) or with inbox_complete (two phases); only a completed row is a duplicate.
+-- `completed` becomes true with the commit of the consumer's own transaction (one phase) or with inbox_complete (two
+-- phases); only a completed row is a duplicate.
 create table if not exists postrider.inbox (
     consumer       text not null,
     source         text not null default '',   -- tells apart senders whose ids could meet
@@ -85,6 +85,12 @@ create table if not exists postrider.inbox (
     primary key (consumer, source, message_id)
 );
 
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox';
+    comment on table postrider.inbox is 'One row for each message and consumer, by which duplicates are recognized.';
+end if;
+
 -- What may be pruned, and when a consumer was active.
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_completed') then
     step := 'index postrider.inbox_completed';
@@ -98,7 +104,6 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     create index if not exists inbox_open on postrider.inbox (received_at) where status <> 'completed';
 end if;
 
--- The last number handled of each aggregate. It is never pruned.
 create table if not exists postrider.inbox_sequence (
     consumer   text not null,
     source     text not null default '',
@@ -108,8 +113,13 @@ create table if not exists postrider.inbox_sequence (
     primary key (consumer, source, aggregate)
 );
 
--- For how long a message can come again, by consumer; one without a row has the defaults. The sum of the
--- three is the duplicate window: nothing in it is pruned.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_sequence'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_sequence';
+    comment on table postrider.inbox_sequence is 'The last handled sequence number of each aggregate. It is never pruned.';
+end if;
+
+-- The sum of the three intervals is the duplicate window: nothing in it is pruned.
 create table if not exists postrider.inbox_window (
     consumer     text primary key,
     redelivery   interval not null default '1 day',    -- a message waits in its queue, unacknowledged
@@ -118,8 +128,15 @@ create table if not exists postrider.inbox_window (
     check (least(redelivery, resubmission, replay) >= interval '0')
 );
 
--- The consumers that inbox_prune has begun and not finished. The next call continues from here, so it neither computes the
--- horizon again nor reads the index entries of the rows that are already deleted.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_window'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_window';
+    comment on table postrider.inbox_window is
+        'For how long a message can come again, by consumer. A consumer without a row has the defaults.';
+end if;
+
+-- The next call continues from here, so it neither computes the horizon again nor reads the index entries of the rows that
+-- are already deleted.
 create table if not exists postrider.inbox_pruning (
     consumer   text primary key,
     older_than interval not null,
@@ -127,8 +144,13 @@ create table if not exists postrider.inbox_pruning (
     reached    timestamptz not null         -- the completion time of the last deleted row
 );
 
--- Transactions that block another process, and whose own process has not been heard from since then. This table
--- is normally empty; see inbox_heartbeat.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_pruning'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_pruning';
+    comment on table postrider.inbox_pruning is 'Internal: the consumers that inbox_prune has begun and not finished.';
+end if;
+
+-- This table is normally empty; see inbox_heartbeat.
 create table if not exists postrider.inbox_suspect (
     id      uuid primary key default gen_random_uuid(),
     process integer not null,
@@ -136,6 +158,13 @@ create table if not exists postrider.inbox_suspect (
     vxid    text not null,
     since   timestamptz not null default clock_timestamp()
 );
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_suspect'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_suspect';
+    comment on table postrider.inbox_suspect is
+        'Internal: transactions that block another process, and whose own process has not been heard from since then.';
+end if;
 
 -- Its members can call the functions below and do nothing else.
 if not exists (select from pg_roles where rolname = 'postrider_consumer') then
@@ -154,9 +183,9 @@ end if;
 
 grant usage on schema postrider to postrider_consumer;
 
--- Raises if an administrator has frozen the database or the server with default_transaction_read_only, for example in
--- order to copy it. The libraries begin their transactions READ WRITE to override a role's default, so PostgreSQL would
--- accept their writes, and they would acknowledge messages whose effects the copy lacks. They treat this error as an outage.
+-- An administrator may freeze a database in order to copy it, for example. The libraries begin their transactions READ
+-- WRITE to override a role's default, so PostgreSQL would accept their writes, and they would acknowledge messages whose
+-- effects the copy lacks. They treat this error as an outage.
 --
 -- The catalog is read before pg_settings, because it also shows a freeze behind a role's own default, and the end of a
 -- freeze that a pooled session has outlived. A session in which the setting is off is never refused.
@@ -181,9 +210,10 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_require_writable is
+    'Internal: raises if the database or the server is frozen with default_transaction_read_only.';
 revoke execute on function postrider.inbox_require_writable from public;
 
--- Raises unless the database may be written to, the isolation level is allowed, and the arguments can identify a message.
 create or replace function postrider.inbox_check(consumer text, message_id text, source text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -211,9 +241,10 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_check is
+    'Internal: raises unless the database is writable, the isolation level is allowed and the arguments identify a message.';
 revoke execute on function postrider.inbox_check from public;
 
--- The hash to store: of the content, or the one that was computed by the caller.
 create or replace function postrider.inbox_hash(content bytea, content_sha256 bytea)
 returns bytea language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -227,9 +258,10 @@ begin
     return content_sha256;
 end
 $$;
+comment on function postrider.inbox_hash is
+    'Internal: returns the hash to store, which is that of the content or the one that the caller has computed.';
 revoke execute on function postrider.inbox_hash from public;
 
--- Raises if a message is being handled in two phases.
 create or replace function postrider.inbox_one_phase(status text, consumer text, message_id text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -240,11 +272,12 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_one_phase is 'Internal: raises if a message is being handled in two phases.';
 revoke execute on function postrider.inbox_one_phase from public;
 
--- One phase: for effects in this database. The first statement of the consumer's transaction; a concurrent
--- copy waits in it for the first, holding no other lock. (Who claims several messages in one transaction holds
--- the first ones: all do so in one order, by their aggregates and ids, or Postgres ends a deadlock by an error.)
+-- The claim is the first statement of the consumer's transaction; a concurrent copy waits in it for the first, holding no
+-- other lock. (Who claims several messages in one transaction holds the first ones: all do so in one order, by their
+-- aggregates and ids, or Postgres ends a deadlock by an error.)
 -- Answers:
 --   process    do the work in this transaction, commit, acknowledge
 --   duplicate  acknowledge, nothing else
@@ -368,12 +401,13 @@ begin
     return 'process';
 end
 $$;
+comment on function postrider.inbox_claim is
+    'Claims a message in the consumer''s transaction, for effects in this database. Do the work only after "process".';
 revoke execute on function postrider.inbox_claim from public;
 grant execute on function postrider.inbox_claim to postrider_consumer;
 
--- One phase: after the consumer's transaction was rolled back, in one of its own. Returns how many attempts
--- have failed, so that the consumer can give up, and since when; nulls if the message is completed after all
--- (the commit came through, its answer did not): acknowledge it.
+-- The results say how many attempts have failed, so that the consumer can give up, and since when. They are null if the
+-- message is completed after all (the commit came through, its answer did not): acknowledge it.
 create or replace function postrider.inbox_record_failure(
     consumer   text,
     message_id text,
@@ -399,14 +433,15 @@ begin
         and i.message_id = inbox_record_failure.message_id;
 end
 $$;
+comment on function postrider.inbox_record_failure is
+    'Counts a failed attempt. Call it in a new transaction, after the consumer''s transaction was rolled back.';
 revoke execute on function postrider.inbox_record_failure from public;
 grant execute on function postrider.inbox_record_failure to postrider_consumer;
 
--- Makes a message the next one of its aggregate, if the aggregate has no baseline yet. A claim that is rolled back
--- takes its baseline with it, so the next number would become the baseline and the message itself would be stale. Call
--- this before inbox_record_failure and inbox_start_attempt, unless you claim with start_at_one. It does nothing
--- without a valid sequence number, or if the message is completed. If the transaction had claimed several messages of
--- the aggregate, call it for the first.
+-- A claim that is rolled back takes its baseline with it, so the next number would become the baseline and the message
+-- itself would be stale. Call this before inbox_record_failure and inbox_start_attempt, unless you claim with start_at_one.
+-- It does nothing without a valid sequence number, or if the message is completed. If the transaction had claimed several
+-- messages of the aggregate, call it for the first.
 create or replace function postrider.inbox_set_baseline(
     consumer   text,
     message_id text,
@@ -430,12 +465,13 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_set_baseline is
+    'Makes a message the next one of its aggregate, if the aggregate has no baseline yet.';
 revoke execute on function postrider.inbox_set_baseline from public;
 grant execute on function postrider.inbox_set_baseline to postrider_consumer;
 
--- Notes that a handler is about to run, so that the attempt counts even if it ends the process. Commit this before
--- the claim. It costs a transaction, so the libraries call it only for redelivered messages. The note is the row's
--- outcome, which a committed claim, inbox_record_failure and inbox_cancel_attempt remove.
+-- Commit this call before the claim. It costs a transaction, so the libraries call it only for redelivered messages. The
+-- note is the row's outcome, which a committed claim, inbox_record_failure and inbox_cancel_attempt remove.
 --
 -- A crash is blamed on a message only if no other handler was running in the process, which the caller states
 -- with `alone`. The verdicts are:
@@ -492,11 +528,12 @@ begin
         where i.consumer = held.consumer and i.source = held.source and i.message_id = held.message_id;
 end
 $$;
+comment on function postrider.inbox_start_attempt is
+    'Internal: notes that a handler is about to run, so that the attempt counts even if it ends the process.';
 revoke execute on function postrider.inbox_start_attempt from public;
 grant execute on function postrider.inbox_start_attempt to postrider_consumer;
 
--- Undoes inbox_start_attempt if the handler did not run or was stopped for a shutdown. It waits only briefly for
--- the handler's transaction to end.
+-- The call waits only briefly for the handler's transaction to end.
 create or replace function postrider.inbox_cancel_attempt(consumer text, message_id text, source text default '')
 returns void language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 #variable_conflict use_column
@@ -519,12 +556,14 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_cancel_attempt is
+    'Internal: undoes inbox_start_attempt if the handler did not run or was stopped for a shutdown.';
 revoke execute on function postrider.inbox_cancel_attempt from public;
 grant execute on function postrider.inbox_cancel_attempt to postrider_consumer;
 
--- Tells a frozen process from a slow one. A process picks a random positive number, for all of its transactions or for
--- each one, and the transaction takes pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the
--- process calls this function every few seconds on another connection.
+-- A process picks a random positive number, for all of its transactions or for each one, and the transaction takes
+-- pg_advisory_xact_lock_shared(1886352244, process). While one of them is slow, the process calls this function every few
+-- seconds on another connection.
 --
 -- Call it in a transaction of its own. That transaction does not wait for synchronous standbys, because a missing
 -- standby would otherwise keep one more session for each heartbeat.
@@ -566,10 +605,12 @@ returns setof integer language sql security definer set search_path = pg_catalog
     where since < clock_timestamp() - interval '20 seconds'
         and pid not in (select a.pid from pg_stat_activity a where a.wait_event = 'SyncRep')
 $$;
+comment on function postrider.inbox_heartbeat is
+    'Internal: tells a frozen consumer process from a slow one, and returns the backends of the frozen ones.';
 revoke execute on function postrider.inbox_heartbeat from public;
 grant execute on function postrider.inbox_heartbeat to postrider_consumer;
 
--- Prepares a library's transaction for a handler, for drivers that send one statement per round trip:
+-- Drivers that send one statement per round trip call this function with the claim:
 --
 --     select postrider.inbox_claim(...) from postrider.inbox_guard(process, 30000);
 --
@@ -589,10 +630,10 @@ begin
         || 'for select current_setting(''postrider: a handler must not commit'')';
 end
 $$;
+comment on function postrider.inbox_guard is 'Internal: prepares a library''s transaction for a handler.';
 revoke execute on function postrider.inbox_guard from public;
 grant execute on function postrider.inbox_guard to postrider_consumer;
 
--- Skips missing sequence numbers, so that seq is the aggregate's next one. It never moves the number backwards.
 create or replace function postrider.inbox_resynchronise(
     consumer  text,
     aggregate text,
@@ -616,10 +657,11 @@ begin
         where s.last_seq < excluded.last_seq;
 end
 $$;
+comment on function postrider.inbox_resynchronise is
+    'Skips missing sequence numbers, so that seq is the aggregate''s next one. It never moves the number backwards.';
 revoke execute on function postrider.inbox_resynchronise from public;
 grant execute on function postrider.inbox_resynchronise to postrider_consumer;
 
--- Raises unless a message can be leased for so long.
 create or replace function postrider.inbox_check_lease(lease interval)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -628,10 +670,11 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_check_lease is 'Internal: raises unless a message can be leased for so long.';
 revoke execute on function postrider.inbox_check_lease from public;
 
--- Two phases: for effects outside this database. Each call is a transaction of its own, committed before
--- the effect. Answers, with the fence to give back where work is handed out:
+-- Each call is a transaction of its own, committed before the effect. Answers, with the fence to give back where work is
+-- handed out:
 --   process      do the work, then inbox_complete, or inbox_fail if it had no effect
 --   duplicate    acknowledge, nothing else
 --   mismatch     as in inbox_claim, also against a message that is being handled
@@ -695,10 +738,11 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_begin is
+    'Leases a message, for effects outside this database. End the lease with inbox_complete or inbox_fail.';
 revoke execute on function postrider.inbox_begin from public;
 grant execute on function postrider.inbox_begin to postrider_consumer;
 
--- Raises that the fence is stale.
 create or replace function postrider.inbox_refuse(consumer text, message_id text, source text, fence bigint)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -715,10 +759,11 @@ begin
         hint = 'what this worker did may have been done twice: look, and do not acknowledge for it';
 end
 $$;
+comment on function postrider.inbox_refuse is 'Internal: raises the error for a stale fence.';
 revoke execute on function postrider.inbox_refuse from public;
 
--- Two phases: the effect took place. The same call again changes nothing. A lease that has run out is no
--- hindrance, unless another worker has taken the message over.
+-- The same call again changes nothing. A lease that has run out is no hindrance, unless another worker has taken the
+-- message over.
 create or replace function postrider.inbox_complete(
     consumer   text,
     message_id text,
@@ -743,11 +788,11 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_complete is 'Records that the effect of a message from inbox_begin took place.';
 revoke execute on function postrider.inbox_complete from public;
 grant execute on function postrider.inbox_complete to postrider_consumer;
 
--- Two phases: the work failed and had no effect; the next inbox_begin hands it out again. Returns how many
--- attempts were begun. The same call again changes nothing.
+-- The result is the number of attempts that were begun. The same call again changes nothing.
 create or replace function postrider.inbox_fail(
     consumer   text,
     message_id text,
@@ -774,10 +819,11 @@ begin
     return begun;
 end
 $$;
+comment on function postrider.inbox_fail is
+    'Records that the work on a message from inbox_begin failed and had no effect, so that it is handed out again.';
 revoke execute on function postrider.inbox_fail from public;
 grant execute on function postrider.inbox_fail to postrider_consumer;
 
--- Two phases: the work takes longer. Returns until when the message is now this worker's.
 create or replace function postrider.inbox_extend(
     consumer   text,
     message_id text,
@@ -805,10 +851,11 @@ begin
     return until;
 end
 $$;
+comment on function postrider.inbox_extend is
+    'Renews the lease of a message from inbox_begin, and returns the time at which it now expires.';
 revoke execute on function postrider.inbox_extend from public;
 grant execute on function postrider.inbox_extend to postrider_consumer;
 
--- The duplicate window of a consumer.
 create or replace function postrider.inbox_duplicate_window(consumer text)
 returns interval language sql stable security definer set search_path = pg_catalog, pg_temp as $$
     select coalesce(
@@ -816,12 +863,12 @@ returns interval language sql stable security definer set search_path = pg_catal
             where w.consumer = inbox_duplicate_window.consumer),
         interval '22 days')
 $$;
+comment on function postrider.inbox_duplicate_window is 'Internal: returns the duplicate window of a consumer.';
 revoke execute on function postrider.inbox_duplicate_window from public;
 grant execute on function postrider.inbox_duplicate_window to postrider_consumer;
 
--- The time of completion before which a consumer's rows are older than that; null if none are. Age is
--- counted back from the consumer's last activity, and an hour at most for each pause: while a consumer is
--- down, its messages wait for it and its rows do not age.
+-- Age is counted back from the consumer's last activity, and an hour at most for each pause: while a consumer is down, its
+-- messages wait for it and its rows do not age.
 create or replace function postrider.inbox_horizon(consumer text, older_than interval)
 returns timestamptz language plpgsql stable set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -855,10 +902,11 @@ begin
     return reached;
 end
 $$;
+comment on function postrider.inbox_horizon is
+    'Internal: returns the time of completion before which a consumer''s rows exceed an age, or null if none do.';
 revoke execute on function postrider.inbox_horizon from public;
 
--- Deletes one batch of a consumer's rows for inbox_prune, and records where to continue if the batch was full. Without a
--- horizon it starts from the beginning.
+-- Without a horizon, the batch starts from the beginning.
 create or replace function postrider.inbox_prune_batch(place postrider.inbox_pruning, batch bigint)
 returns bigint language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -901,11 +949,12 @@ begin
     return deleted;
 end
 $$;
+comment on function postrider.inbox_prune_batch is
+    'Internal: deletes one batch of a consumer''s rows for inbox_prune, and records where to continue if it was full.';
 revoke execute on function postrider.inbox_prune_batch from public;
 
--- Deletes completed rows that are older than that, of all consumers or of one, a batch at most for each
--- consumer, and returns how many: call it, each time in a transaction of its own, until it returns less than a batch.
--- What failed or is being handled stays. Raises if older_than is shorter than a consumer's duplicate window.
+-- Call this function, each time in a transaction of its own, until it returns less than a batch. What failed or is being
+-- handled stays. Raises if older_than is shorter than a consumer's duplicate window.
 create or replace function postrider.inbox_prune(
     older_than interval,
     batch      integer default 1000,
@@ -945,12 +994,15 @@ begin
     return total;
 end
 $$;
+comment on function postrider.inbox_prune is
+    'Deletes up to one batch of old completed rows for one consumer or for each, and returns their number.';
 revoke execute on function postrider.inbox_prune from public;
 grant execute on function postrider.inbox_prune to postrider_consumer;
 
--- The version of the objects in this file and in inbox_deferred.sql. Raise it in each release that changes them.
+-- Raise the version in each release that changes this file or inbox_deferred.sql.
 create or replace function postrider.inbox_schema_version()
 returns integer language sql immutable set search_path = pg_catalog, pg_temp as $$ select 11 $$;
+comment on function postrider.inbox_schema_version is 'Returns the version of the inbox''s objects.';
 revoke execute on function postrider.inbox_schema_version from public;
 grant execute on function postrider.inbox_schema_version to postrider_consumer;
 

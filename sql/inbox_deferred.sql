@@ -37,7 +37,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');
@@ -99,6 +99,13 @@ create table if not exists postrider.inbox_deferred (
     failed_seconds float8 not null default 0    -- how long its failed retries have taken together
 );
 
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_deferred';
+    comment on table postrider.inbox_deferred is
+        'Acknowledged messages that wait for a retry, for an earlier message or for an operator. Delete only with inbox_discard.';
+end if;
+
 if exists (select from pg_class c where relnamespace = to_regnamespace('postrider') and relname = 'inbox_deferred'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
         '{priority, credit, taken_at, failed_seconds}') then
@@ -155,21 +162,31 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     create index if not exists inbox_deferred_age on postrider.inbox_deferred (consumer collate "C", deferred_at);
 end if;
 
--- The sequence numbers of discarded messages. Each is skipped, and its row deleted, when the aggregate reaches it.
+-- A number is skipped, and its row deleted, when the aggregate reaches it.
 create table if not exists postrider.inbox_discarded_seq (
     key uuid not null,
     seq bigint not null,
     primary key (key, seq)
 );
 
--- How much a consumer may defer. A consumer without a row has the defaults.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_discarded_seq'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_discarded_seq';
+    comment on table postrider.inbox_discarded_seq is 'Internal: the sequence numbers of discarded messages.';
+end if;
+
 create table if not exists postrider.inbox_limit (
     consumer text primary key,
     messages bigint not null default 1000000 check (messages > 0),
     bytes    bigint not null default 4294967296 check (bytes > 0)
 );
 
--- The latest count of a consumer's deferred messages, which inbox_is_full compares with the limits.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_limit'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_limit';
+    comment on table postrider.inbox_limit is 'How much a consumer may defer. A consumer without a row has the defaults.';
+end if;
+
 create table if not exists postrider.inbox_usage (
     consumer   text primary key,
     messages   bigint not null,
@@ -177,7 +194,13 @@ create table if not exists postrider.inbox_usage (
     counted_at timestamptz not null
 );
 
--- When the heads of a priority may next have an attempt ahead of more urgent ones. See inbox_turn_has_come.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_usage'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_usage';
+    comment on table postrider.inbox_usage is
+        'Internal: the latest count of a consumer''s deferred messages, which inbox_is_full compares with the limits.';
+end if;
+
 create table if not exists postrider.inbox_turn (
     consumer   text not null,
     queue      text not null,
@@ -186,7 +209,13 @@ create table if not exists postrider.inbox_turn (
     primary key (consumer, queue, priority)
 );
 
--- The queues whose partitions a consumer reads with one handler. See inbox_adopt_partitions.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_turn'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_turn';
+    comment on table postrider.inbox_turn is
+        'Internal: when the deferred messages of a priority may next go ahead of more urgent ones. See inbox_turn_has_come.';
+end if;
+
 create table if not exists postrider.inbox_partitioned (
     consumer text not null,
     queue    text not null,
@@ -194,16 +223,23 @@ create table if not exists postrider.inbox_partitioned (
     primary key (consumer, queue)
 );
 
--- The limits of a consumer.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'inbox_partitioned'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.inbox_partitioned';
+    comment on table postrider.inbox_partitioned is
+        'Internal: the queues whose partitions a consumer reads with one handler. See inbox_adopt_partitions.';
+end if;
+
 create or replace function postrider.inbox_limits(consumer text, out messages bigint, out bytes bigint)
 language sql stable security definer set search_path = pg_catalog, pg_temp as $$
     select coalesce(min(l.messages), 1000000), coalesce(min(l.bytes), 4294967296)
     from postrider.inbox_limit l where l.consumer = inbox_limits.consumer
 $$;
+comment on function postrider.inbox_limits is 'Returns how many messages and bytes a consumer may defer.';
 revoke execute on function postrider.inbox_limits from public;
 grant execute on function postrider.inbox_limits to postrider_consumer;
 
--- Identifies an aggregate of any length. A message without an aggregate is an aggregate of its own.
+-- A message without an aggregate is an aggregate of its own.
 create or replace function postrider.inbox_key(consumer text, source text, aggregate text, message_id text)
 returns uuid language plpgsql stable set search_path = pg_catalog, pg_temp as $$
 begin
@@ -212,9 +248,9 @@ begin
         case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)), 1, 16), 'hex');
 end
 $$;
+comment on function postrider.inbox_key is 'Internal: returns a key that identifies an aggregate of any length.';
 revoke execute on function postrider.inbox_key from public;
 
--- Raises unless the transaction sees what others commit while it waits for a lock.
 create or replace function postrider.inbox_require_read_committed()
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -225,9 +261,10 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_require_read_committed is
+    'Internal: raises unless the transaction sees what others commit while it waits for a lock.';
 revoke execute on function postrider.inbox_require_read_committed from public;
 
--- Raises unless the arguments can describe a failure.
 create or replace function postrider.inbox_check_failure(reason text, retry_for interval)
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -239,16 +276,18 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_check_failure is 'Internal: raises unless the arguments can describe a failure.';
 revoke execute on function postrider.inbox_check_failure from public;
 
--- The name of a partition without its number, such as billing for billing.3, or null for any other queue.
 create or replace function postrider.inbox_base_name(queue text)
 returns text language sql immutable set search_path = pg_catalog, pg_temp as $$
     select substring(queue from '^(.+)[.](0|[1-9][0-9]{0,2})$')
 $$;
+comment on function postrider.inbox_base_name is
+    'Internal: returns the name of a partition without its number, such as billing for billing.3, or null for other queues.';
 revoke execute on function postrider.inbox_base_name from public;
 
--- The name under which the messages of a queue are stored. A caller that stores one waits for inbox_adopt_partitions.
+-- A caller that stores a message waits for inbox_adopt_partitions.
 create or replace function postrider.inbox_owning_queue(consumer text, queue text, storing boolean default false)
 returns text language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -263,10 +302,12 @@ begin
         where p.consumer = consumer and p.queue in (queue, postrider.inbox_base_name(queue))), queue);
 end
 $$;
+comment on function postrider.inbox_owning_queue is
+    'Internal: returns the name under which the messages of a queue are stored.';
 revoke execute on function postrider.inbox_owning_queue from public;
 
--- Gives the next few thousand messages of adopted partitions the name of their queue, so that no statement timeout is
--- reached. Returns how many it has moved, or null if there was nothing left to examine or another call is at work.
+-- A call moves so few messages that no statement timeout is reached. It returns how many it has moved, or null if there was
+-- nothing left to examine or another call is at work.
 create or replace function postrider.inbox_move_adopted(consumer text, queue text)
 returns bigint language plpgsql set search_path = pg_catalog, pg_temp as $$
 #variable_conflict use_variable
@@ -292,11 +333,12 @@ begin
     return moved;
 end
 $$;
+comment on function postrider.inbox_move_adopted is
+    'Internal: gives the next few thousand messages of adopted partitions the name of their queue.';
 revoke execute on function postrider.inbox_move_adopted from public;
 
--- Makes the deferred messages of a queue's partitions belong to the queue itself, and returns how many it has moved.
--- If there are very many, inbox_take starts to move the rest within a minute.
--- From then on, a process that still reads a single partition also stores and takes them under the queue's name.
+-- If there are very many messages, inbox_take starts to move the rest within a minute. From then on, a process that still
+-- reads a single partition also stores and takes them under the queue's name.
 create or replace function postrider.inbox_adopt_partitions(consumer text, queue text)
 returns bigint language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 #variable_conflict use_variable
@@ -314,10 +356,11 @@ begin
     return postrider.inbox_move_adopted(consumer, queue);
 end
 $$;
+comment on function postrider.inbox_adopt_partitions is
+    'Internal: makes the deferred messages of a queue''s partitions belong to the queue, and returns how many it has moved.';
 revoke execute on function postrider.inbox_adopt_partitions from public;
 grant execute on function postrider.inbox_adopt_partitions to postrider_consumer;
 
--- Returns a warning if the consumer has deferred messages that the caller will not retry, and otherwise null.
 -- A caller that runs no retries passes no queue.
 create or replace function postrider.inbox_stranded(consumer text, queue text default null)
 returns text language plpgsql security definer set search_path = pg_catalog, pg_temp
@@ -342,10 +385,12 @@ begin
             || ' move them as described under "Renaming a queue" in deferred-messages.md.' end;
 end
 $$;
+comment on function postrider.inbox_stranded is
+    'Internal: returns a warning if the consumer has deferred messages that the caller will not retry, and otherwise null.';
 revoke execute on function postrider.inbox_stranded from public;
 grant execute on function postrider.inbox_stranded to postrider_consumer;
 
--- The priority of a head that is not running. Of the heads that are due, inbox_take prefers the lowest number:
+-- Of the heads that are due, inbox_take prefers the lowest number:
 --   0        is set by inbox_take, for an attempt after which the message has to run alone unless it finishes
 --   1        its aggregate is catching up
 --   2        it has not failed, or it is stopped and only has to be compared with the inbox
@@ -362,11 +407,12 @@ begin
             '{0.005, 0.015, 0.1, 0.4, 1.6, 6.4, 25, 100}'::float8[]) end;
 end
 $$;
+comment on function postrider.inbox_priority is
+    'Internal: returns the priority of an aggregate''s first deferred message while it is not running.';
 revoke execute on function postrider.inbox_priority from public;
 
--- Whether a priority that is being passed over may have one attempt, so that no head waits for ever. After each attempt,
--- its priority has to wait twenty times as long as the attempt took. If the result is true, no other transaction gets
--- the same result until the caller's has ended.
+-- After each attempt, its priority has to wait twenty times as long as the attempt took. If the result is true, no other
+-- transaction gets the same result until the caller's has ended.
 create or replace function postrider.inbox_turn_has_come(consumer text, queue text, priority integer, moment timestamptz)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -386,9 +432,10 @@ begin
     return false;
 end
 $$;
+comment on function postrider.inbox_turn_has_come is
+    'Internal: says whether a priority that is being passed over may have one attempt, so that no message waits forever.';
 revoke execute on function postrider.inbox_turn_has_come from public;
 
--- Sets the time of the next turn of a head's priority, unless another transaction is doing so.
 create or replace function postrider.inbox_postpone_turn(head postrider.inbox_deferred, pause interval)
 returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -399,10 +446,12 @@ begin
             for update skip locked);
 end
 $$;
+comment on function postrider.inbox_postpone_turn is
+    'Internal: sets the time of the next turn of a message''s priority, unless another transaction is doing so.';
 revoke execute on function postrider.inbox_postpone_turn from public;
 
--- Returns the priorities that have due heads, in the order in which inbox_take tries them. `starts` has, for each
--- priority from 0 on, a time before which it has no due head. Those times are returned as they are now.
+-- `starts` has, for each priority from 0 on, a time before which it has no due head. Those times are returned as they are
+-- now.
 create or replace function postrider.inbox_due_priorities(
     consumer     text,
     queue        text,
@@ -444,12 +493,13 @@ begin
     end loop;
 end
 $$;
+comment on function postrider.inbox_due_priorities is
+    'Internal: returns the priorities that have due messages, in the order in which inbox_take tries them.';
 revoke execute on function postrider.inbox_due_priorities from public;
 
--- Whether a delivery may be stored behind the head of an aggregate now. While the aggregate is catching up, each handled
--- message earns one credit and each stored one costs two. It therefore becomes empty after about twice as many
--- retries as it had messages, however busy it is. Nothing waits for a head that has not moved for three seconds, because
--- it may hang or have no worker. The caller has locked the aggregate.
+-- While the aggregate is catching up, each handled message earns one credit and each stored one costs two. It therefore
+-- becomes empty after about twice as many retries as it had messages, however busy it is. Nothing waits for a head that has
+-- not moved for three seconds, because it may hang or have no worker. The caller has locked the aggregate.
 create or replace function postrider.inbox_admit(key uuid)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -466,10 +516,11 @@ begin
     return coalesce(head.credit >= 2, true);
 end
 $$;
+comment on function postrider.inbox_admit is
+    'Internal: says whether a delivery may now be stored behind the deferred messages of its aggregate.';
 revoke execute on function postrider.inbox_admit from public;
 
--- The rank of the last stored message of an aggregate, or null if it has none. The index is read backwards, because
--- the entries of handled messages remain at the front until the table is vacuumed.
+-- The index is read backwards, because the entries of handled messages remain at the front until the table is vacuumed.
 create or replace function postrider.inbox_last_rank(key uuid)
 returns bigint language plpgsql stable set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -478,9 +529,10 @@ begin
         order by d.rank desc, d.number desc limit 1);
 end
 $$;
+comment on function postrider.inbox_last_rank is
+    'Internal: returns the rank of the last stored message of an aggregate, or null if it has none.';
 revoke execute on function postrider.inbox_last_rank from public;
 
--- What the inbox knows of a message: duplicate, mismatch or stale, or null if it is still to be handled.
 create or replace function postrider.inbox_known(message postrider.inbox_deferred)
 returns text language plpgsql stable
 set search_path = pg_catalog, pg_temp set enable_seqscan = off as $$
@@ -500,11 +552,12 @@ begin
     return null;
 end
 $$;
+comment on function postrider.inbox_known is
+    'Internal: says whether a deferred message is a duplicate, a mismatch or stale. It is null if the message is unhandled.';
 revoke execute on function postrider.inbox_known from public;
 
--- Moves the sequence number of a message's aggregate past the discarded numbers that come next, and returns whether
--- it has moved. It does nothing while a handler has locked the number. The next message is then early, which leads to
--- another call.
+-- The function does nothing while a handler has locked the number. The next message is then early, which leads to another
+-- call.
 create or replace function postrider.inbox_skip_discarded(message postrider.inbox_deferred)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -535,12 +588,13 @@ begin
     return reached > handled;
 end
 $$;
+comment on function postrider.inbox_skip_discarded is
+    'Internal: moves an aggregate''s sequence number past the discarded numbers that come next, and says whether it has.';
 revoke execute on function postrider.inbox_skip_discarded from public;
 
--- Takes a message out of its aggregate. A mismatch is kept for an operator, and any other message is deleted. If it
--- was the head, the next message becomes the head and is due at once. Unless an operator has discarded the message, the
--- aggregate is then catching up. It starts with a little credit, so that the deliveries of a quiet one never wait.
--- The caller has locked the aggregate.
+-- A mismatch is kept for an operator, and any other message is deleted. If it was the head, the next message becomes the
+-- head and is due at once. Unless an operator has discarded the message, the aggregate is then catching up. It starts with
+-- a little credit, so that the deliveries of a quiet one never wait. The caller has locked the aggregate.
 create or replace function postrider.inbox_remove(message postrider.inbox_deferred, verdict text)
 returns void language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -565,10 +619,10 @@ begin
     end if;
 end
 $$;
+comment on function postrider.inbox_remove is 'Internal: takes a deferred message out of its aggregate.';
 revoke execute on function postrider.inbox_remove from public;
 
--- Returns a head as it is after a failed attempt: stopped, or due after a pause. The pauses start at about a second
--- and double up to about three minutes. The last attempt is made when retry_for ends.
+-- The pauses start at about a second and double up to about three minutes. The last attempt is made when retry_for ends.
 create or replace function postrider.inbox_after_failure(
     head      postrider.inbox_deferred,
     reason    text,
@@ -596,11 +650,12 @@ begin
     return head;
 end
 $$;
+comment on function postrider.inbox_after_failure is
+    'Internal: returns a deferred message as it is after a failed attempt: stopped, or due after a pause.';
 revoke execute on function postrider.inbox_after_failure from public;
 
--- Whether a consumer has reached one of its limits. An exact counter would make all callers wait for one row. The
--- messages are therefore counted at random, about a hundred times while the table fills, and at intervals while it is
--- full. A limit is typically exceeded by 1 %.
+-- An exact counter would make all callers wait for one row. The messages are therefore counted at random, about a hundred
+-- times while the table fills, and at intervals while it is full. A limit is typically exceeded by 1 %.
 create or replace function postrider.inbox_is_full(consumer text, size bigint)
 returns boolean language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = on as $$
 #variable_conflict use_column
@@ -629,9 +684,11 @@ begin
     return coalesce(used.messages >= allowed.messages or used.bytes >= allowed.bytes, false);
 end
 $$;
+comment on function postrider.inbox_is_full is
+    'Internal: says whether a consumer has reached one of its limits for deferred messages.';
 revoke execute on function postrider.inbox_is_full from public;
 
--- Like inbox_claim, with one more verdict:
+-- There is one more verdict than for inbox_claim:
 --   defer  the aggregate has deferred messages: roll back, and call inbox_defer; nothing is written
 --
 -- The aggregate can be given without a sequence number. To retry a message from inbox_take, pass its number as
@@ -668,10 +725,12 @@ begin
         case when seq is not null then aggregate end, seq, start_at_one, content_sha256);
 end
 $$;
+comment on function postrider.inbox_claim_in_order is
+    'Claims a message like inbox_claim, unless its aggregate has deferred messages.';
 revoke execute on function postrider.inbox_claim_in_order from public;
 grant execute on function postrider.inbox_claim_in_order to postrider_consumer;
 
--- Like inbox_start_attempt, for a redelivered message. It allows three crashes, and has one more verdict:
+-- Unlike inbox_start_attempt, this function always allows three crashes, and has one more verdict:
 --   defer  the aggregate has deferred messages: call inbox_defer
 create or replace function postrider.inbox_start_in_order(
     consumer   text,
@@ -694,11 +753,12 @@ begin
         from postrider.inbox_start_attempt(consumer, message_id, 3, alone, source) a;
 end
 $$;
+comment on function postrider.inbox_start_in_order is
+    'Notes that a handler is about to run for a redelivered message, so that a crash is counted.';
 revoke execute on function postrider.inbox_start_in_order from public;
 grant execute on function postrider.inbox_start_in_order to postrider_consumer;
 
--- Stores a delivered message that was not handled. Commit, and then acknowledge the message unless the result is
--- `full` or `hold`. The reason says what happened:
+-- Commit, and then acknowledge the message unless the result is `full` or `hold`. The reason says what happened:
 --   null      the verdict was defer
 --   failed    the handler failed, and is tried again for retry_for
 --   early     the verdict was early; this is treated as a failure
@@ -838,11 +898,12 @@ begin
     return message.state;
 end
 $$;
+comment on function postrider.inbox_defer is
+    'Stores a delivered message that was not handled, so that it can be acknowledged and retried later.';
 revoke execute on function postrider.inbox_defer from public;
 grant execute on function postrider.inbox_defer to postrider_consumer;
 
--- Starts an attempt at a head that is due, or does the housekeeping that it needs instead. Returns a verdict of
--- inbox_take, or null if the head is stopped. The caller has locked the aggregate.
+-- The result is a verdict of inbox_take, or null if the head is stopped. The caller has locked the aggregate.
 create or replace function postrider.inbox_start_retry(head postrider.inbox_deferred, alone boolean, moment timestamptz)
 returns text language plpgsql set search_path = pg_catalog, pg_temp
 set enable_seqscan = off set enable_bitmapscan = off set enable_sort = off set jit = off as $$
@@ -885,10 +946,12 @@ begin
     return 'retry';
 end
 $$;
+comment on function postrider.inbox_start_retry is
+    'Internal: starts an attempt at a deferred message that is due, or does the housekeeping that it needs instead.';
 revoke execute on function postrider.inbox_start_retry from public;
 
--- Starts an attempt at a head that is due. Within a priority, it takes the one that has been due for longest. It waits for
--- no lock. Commit before the claim, so that the attempt counts even if it ends the process. The verdicts are:
+-- Within a priority, the call takes the head that has been due for longest. It waits for no lock. Commit before the claim,
+-- so that the attempt counts even if it ends the process. The verdicts are:
 --   retry  claim and handle the returned message, and then pass its number and attempt to inbox_settle
 --   idle   nothing is due: call again in about a second
 --   again  the call has only done housekeeping, or the next head was locked: call again at once
@@ -1009,11 +1072,13 @@ begin
         from unnest(array[first_due, marks[2]] || starts) mark), ' ') || case verdict when 'alone' then '!' else '' end;
 end
 $$;
+comment on function postrider.inbox_take is
+    'Starts an attempt at a deferred message that is due, and returns that message.';
 revoke execute on function postrider.inbox_take from public;
 grant execute on function postrider.inbox_take to postrider_consumer;
 
--- Ends an attempt from inbox_take, after its transaction has committed or rolled back. The reason is failed, early or
--- poison, as for inbox_defer. It is null after any other verdict, and if the attempt is given up without a failure.
+-- The reason is failed, early or poison, as for inbox_defer. It is null after any other verdict, and if the attempt is
+-- given up without a failure.
 --
 -- The inbox decides whether the message was handled, so a commit whose answer was lost is recognised, and the same
 -- call can be repeated. The result is the message's new state, or `handled` if it is no longer stored.
@@ -1090,10 +1155,12 @@ begin
     return message.state;
 end
 $$;
+comment on function postrider.inbox_settle is
+    'Ends an attempt from inbox_take, after its transaction has committed or rolled back.';
 revoke execute on function postrider.inbox_settle from public;
 grant execute on function postrider.inbox_settle to postrider_consumer;
 
--- For operators: makes a head due now, and starts its attempts and its retry_for again. The results are:
+-- The results are:
 --   retrying  the message is due, or an attempt is running
 --   blocked   it waits behind the head of its aggregate, and is unchanged
 --   stopped   it is a mismatch or has no id, so it can only be discarded
@@ -1126,11 +1193,13 @@ begin
     return 'retrying';
 end
 $$;
+comment on function postrider.inbox_retry is
+    'For operators: makes the first deferred message of an aggregate due now, and restarts its attempts and its retry_for.';
 revoke execute on function postrider.inbox_retry from public;
 
--- For operators: deletes a message without handling it. The inbox records it as completed with the outcome
--- `discarded`, so that a later copy is a duplicate, and its sequence number is skipped. Call this in a transaction of
--- its own. To discard several messages of an aggregate, start with the last, because a new head is due at once.
+-- The inbox records the message as completed with the outcome `discarded`, so that a later copy is a duplicate, and its
+-- sequence number is skipped. Call this in a transaction of its own. To discard several messages of an aggregate, start
+-- with the last, because a new head is due at once.
 --
 -- The call waits for a handler that is running. The results are:
 --   discarded  the message will never be handled
@@ -1197,6 +1266,7 @@ begin
     return result;
 end
 $$;
+comment on function postrider.inbox_discard is 'For operators: deletes a deferred message without handling it.';
 revoke execute on function postrider.inbox_discard from public;
 
 -- The statements end here.

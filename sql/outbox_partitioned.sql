@@ -21,7 +21,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');
@@ -69,13 +69,19 @@ create table if not exists postrider.outbox (
     primary key (id, occurred_at)        -- a partitioned table is unique only with what it is partitioned by
 ) partition by range (occurred_at);
 
--- Takes the rows of days that have no partition, so that no insert fails for want of one.
 create table if not exists postrider.outbox_default partition of postrider.outbox default;
 
--- Creates the missing partitions of today and of so many days to come; returns their names. A day that has rows in the
--- default partition already stays there. To attach a partition takes a lock on the outbox that no insert waits for
--- (SHARE UPDATE EXCLUSIVE), and ACCESS EXCLUSIVE on the default partition, for which it waits 50 ms: then call again.
--- The server scans the default partition under that lock, which advance_outbox_partitions avoids.
+-- `init` does not create this table, so the test requires that it exists. schema.sql comments on the outbox.
+if exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'outbox_default'
+    and obj_description(oid, 'pg_class') is null and pg_has_role(relowner, 'usage')) then
+    step := 'comment on the table postrider.outbox_default';
+    comment on table postrider.outbox_default is
+        'Takes the outbox rows of days that have no partition, so that no insert fails for want of one.';
+end if;
+
+-- A day that has rows in the default partition already stays there. To attach a partition takes a lock on the outbox that
+-- no insert waits for (SHARE UPDATE EXCLUSIVE), and ACCESS EXCLUSIVE on the default partition, for which it waits 50 ms:
+-- then call again. The server scans the default partition under that lock, which advance_outbox_partitions avoids.
 create or replace function postrider.create_outbox_partitions(days integer default 7, clock timestamptz default now())
 returns setof text language plpgsql security definer
 set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
@@ -118,18 +124,21 @@ begin
     end loop;
 end
 $$;
+comment on function postrider.create_outbox_partitions is
+    'Creates the missing outbox partitions of today and of the given number of days to come, and returns their names.';
 
--- Whether the clock has reached a time. It is declared immutable so that the server evaluates it whenever it uses the
--- constraint of advance_outbox_partitions, both to check a row and to prove that there is none. This function is internal.
+-- The function is declared immutable so that the server evaluates it whenever it uses the constraint of
+-- advance_outbox_partitions, both to check a row and to prove that there is none.
 create or replace function postrider.has_expired(deadline timestamptz) returns boolean
 language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
 begin
     return clock_timestamp() >= deadline;
 end
 $$;
+comment on function postrider.has_expired is 'Internal: says whether the clock has reached a time.';
 
--- Takes one step towards the partitions of the next seven days, and returns true if it has to be called again in a new
--- transaction. Whoever may call create_outbox_partitions may call it. This function is internal; use `postrider prune`.
+-- The function returns true if it has to be called again in a new transaction. Whoever may call create_outbox_partitions
+-- may call it.
 --
 -- The server skips its scan of the default partition if a valid constraint excludes the new partition's rows. Where that
 -- scan would be noticeable, the steps are therefore to add such a constraint, to validate it, which blocks no insert, and
@@ -200,13 +209,15 @@ begin
     return true;
 end
 $$;
+comment on function postrider.advance_outbox_partitions is
+    'Internal: takes one step towards the outbox partitions of the next seven days. Use postrider prune.';
 
 grant execute on function postrider.has_expired, postrider.advance_outbox_partitions to public;
 
--- Drops the oldest partition whose last moment is older than that, and says how many events it had; null if there is
--- none. One a call, because its locks last until the transaction ends. A partition is kept while one of its rows is
--- not delivered by every relay, may be in a gap, or has a failed or waiting event in postrider.quarantine. A scheduled
--- event does not keep it: the relay has stored the whole message and sends it, but it can no longer be replayed.
+-- The partition's last moment must be older than older_than. The results are null if there is no such partition. A call
+-- drops only one, because its locks last until the transaction ends. A partition is kept while one of its rows is not
+-- delivered by every relay, may be in a gap, or has a failed or waiting event in postrider.quarantine. A scheduled event
+-- does not keep it: the relay has stored the whole message and sends it, but it can no longer be replayed.
 --
 -- To drop a partition takes ACCESS EXCLUSIVE on the outbox, for a moment. (To detach it concurrently takes less, and is
 -- refused where there is a default partition.) Inserts queue behind who waits for that lock, so it gives up after 50 ms:
@@ -268,6 +279,8 @@ begin
     events := null;
 end
 $$;
+comment on function postrider.drop_outbox_partition is
+    'Drops the oldest outbox partition that is old enough and delivered, and returns its name and its number of events.';
 
 revoke execute on function postrider.create_outbox_partitions, postrider.drop_outbox_partition from public;
 

@@ -23,7 +23,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');

@@ -18,7 +18,7 @@ declare
             select concat(oid, nspacl) from pg_namespace where nspname = 'postrider'
             union all select concat(oid, relacl, array(select attacl::text from pg_attribute where attrelid = c.oid order by attnum))
                 from pg_class c where relnamespace = to_regnamespace('postrider')
-            union all select concat(pg_get_functiondef(oid), proacl)
+            union all select concat(pg_get_functiondef(oid), proacl, obj_description(oid, 'pg_proc'))
                 from pg_proc where pronamespace = to_regnamespace('postrider') and prokind = 'f'
             order by 1) $describe$;
     usual_timeout constant text := current_setting('lock_timeout');
@@ -44,8 +44,7 @@ begin for attempt in 1..5 loop declare step text; begin
 
 create schema if not exists postrider;
 
--- Where applications write their events, in the transaction that makes them true. A row is an
--- event once its transaction commits. With the WAL source the relay does not need the row afterwards, but
+-- A row is an event once its transaction commits. With the WAL source the relay does not need the row afterwards, but
 -- `postrider recover` and `postrider replay` can only send rows that still exist.
 --
 -- The default id, here and in emit and schedule, repeats the expression of postrider.uuidv7. It thus needs no privilege,
@@ -70,6 +69,15 @@ create table if not exists postrider.outbox (
     insert_order   bigint default extract(epoch from clock_timestamp()) * 1000000  -- orders the rows for recover and replay
 );
 
+-- An outbox that belongs to neither the current role nor the owner of postrider.relay is the application's own table.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'outbox'
+    and (obj_description(oid, 'pg_class') is not null or pg_get_userbyid(relowner) <> current_user and not exists (
+        select from pg_class r where r.relname = 'relay' and pg_has_role(r.relowner, 'usage')
+            and (r.relnamespace, r.relowner) = (pg_class.relnamespace, pg_class.relowner)))) then
+    step := 'comment on the table postrider.outbox';
+    comment on table postrider.outbox is 'Applications write their events here, in the transaction that makes them true.';
+end if;
+
 -- Replaces the random ids of an earlier release. This happens only in the upgrade that adds postrider.uuidv7, and only if
 -- the default is the original one and the current role owns the table.
 if exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'relay')
@@ -83,8 +91,8 @@ if exists (select from pg_class where relnamespace = to_regnamespace('postrider'
         (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
 end if;
 
--- What operators ask of the relay, which reads the requests from its slot like events. A request whose argument has the
--- member "applied" only announces a change that postrider.decide has already made, or carries an erasure.
+-- A request whose argument has the member "applied" only announces a change that postrider.decide has already made, or
+-- carries an erasure.
 create table if not exists postrider.command (
     id           bigint generated always as identity primary key,
     verb         text not null,
@@ -93,8 +101,14 @@ create table if not exists postrider.command (
     requested_at timestamptz not null default now()
 );
 
--- Which slot the relay reads, so that one that was dropped and created again is noticed: it is a gap
--- that nobody would see. It also stores how far the relay has delivered.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'command'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.command';
+    comment on table postrider.command is
+        'Internal: what operators ask of the relay, which reads the requests from its slot like events.';
+end if;
+
+-- The slot is recorded so that one that was dropped and created again is noticed: it is a gap that nobody would see.
 create table if not exists postrider.relay (
     slot              text primary key,
     publication       text not null,
@@ -129,6 +143,12 @@ create table if not exists postrider.relay (
                                             -- crates/postgres/src/sql/decisions_seen.rs
 );
 
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'relay'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.relay';
+    comment on table postrider.relay is 'Internal: the slot that each relay reads, and how far it has delivered.';
+end if;
+
 -- Of a table that an earlier version made.
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'relay'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
@@ -158,9 +178,9 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
         add column if not exists decisions_seen jsonb;
 end if;
 
--- The position that each relay last stored before acknowledging it, up to ten times per second. Each position is a new
--- row that replaces the previous one. While an old snapshot keeps the deleted rows, the index still leads straight to the
--- current one, whereas every version of an updated row would have to be read.
+-- A relay stores up to ten positions per second. Each position is a new row that replaces the previous one. While an old
+-- snapshot keeps the deleted rows, the index still leads straight to the current one, whereas every version of an updated
+-- row would have to be read.
 create table if not exists postrider.acknowledgement (
     slot       text collate "C" not null,
     lsn        pg_lsn not null,         -- every event before it is delivered or quarantined
@@ -168,6 +188,13 @@ create table if not exists postrider.acknowledgement (
     written_by xid,                     -- the stamp; it differs from xmin after a restore, which fires no trigger
     primary key (slot, lsn)
 ) with (vacuum_truncate = false);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'acknowledgement'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.acknowledgement';
+    comment on table postrider.acknowledgement is
+        'Internal: the position that each relay last stored before acknowledging it.';
+end if;
 
 -- Positions and transaction IDs are meaningful only in the history that wrote them. A standby, a base backup and a disk
 -- snapshot share that history up to the point where they were taken. Logical replication and other tools that copy rows
@@ -206,8 +233,9 @@ if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
         for each row execute function postrider.stamp_relay();
     alter table postrider.relay enable always trigger stamp;
 end if;
+comment on function postrider.stamp_relay() is
+    'Internal: stamps a row of postrider.relay, and invalidates the positions of a copied one.';
 
--- Stamps a row of postrider.acknowledgement, and discards a copied one.
 create or replace function postrider.stamp_acknowledgement() returns trigger
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
@@ -226,8 +254,10 @@ if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
         for each row execute function postrider.stamp_acknowledgement();
     alter table postrider.acknowledgement enable always trigger stamp;
 end if;
+comment on function postrider.stamp_acknowledgement() is
+    'Internal: stamps a row of postrider.acknowledgement, and discards a copied one.';
 
--- Events that the slot has passed without delivering them, each with its complete message. The states are:
+-- The states of an event are:
 --
 --   parked, released      The event failed; it is being retried. To repair it, update the message's columns and run
 --                         `postrider quarantine retry`.
@@ -274,6 +304,13 @@ create table if not exists postrider.quarantine (
     primary key (slot, commit_lsn, index)
 );
 
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.quarantine';
+    comment on table postrider.quarantine is
+        'Failed, waiting and scheduled events that the slot has passed, each with its complete message.';
+end if;
+
 -- Of a table that an earlier version made.
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
@@ -287,8 +324,8 @@ if exists (select from pg_class c where c.relnamespace = to_regnamespace('postri
         add column if not exists replay_id bigint;
 end if;
 
--- The calls of postrider.cancel. The relay consults this table when a scheduled event is due, so a cancellation does
--- not depend on the slot. Rows are never updated.
+-- The relay consults this table when a scheduled event is due, so a cancellation does not depend on the slot. Rows are
+-- never updated.
 create table if not exists postrider.cancellation (
     number    bigint generated always as identity primary key,
     outbox_id text not null,
@@ -296,10 +333,16 @@ create table if not exists postrider.cancellation (
     reused    boolean not null default false  -- not a cancellation: the id was scheduled again after one
 );
 
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'cancellation'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.cancellation';
+    comment on table postrider.cancellation is 'Internal: the calls of postrider.cancel.';
+end if;
+
 -- The relay must be able to read it under any role. Access still requires USAGE on the schema.
 grant select on postrider.cancellation to public;
 
--- The timers of postrider.schedule. The relay deletes a row once it can no longer cancel anything.
+-- The relay deletes a row once it can no longer cancel anything.
 create table if not exists postrider.timer (
     key         bytea primary key,          -- a hash of the aggregate and the name, which can have any length
     outbox_id   uuid,                       -- the timer's latest event; null after a cancellation
@@ -307,9 +350,14 @@ create table if not exists postrider.timer (
     previous_id uuid                        -- the event that it replaced
 );
 
--- Copies of rows of the outbox that no slot will stream, in the order in which they are sent before anything else: those
--- that were there before the slot (`init --existing publish`), or that a lost one had not delivered (`recover`). Empty
--- once they are sent. Rows with numbers below 1 say of each table its schema, its name and its columns.
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'timer'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.timer';
+    comment on table postrider.timer is 'Internal: the timers of postrider.schedule.';
+end if;
+
+-- The rows were there before the slot (`init --existing publish`), or a lost one had not delivered them (`recover`). The
+-- table is empty once they are sent. Rows with numbers below 1 say of each table its schema, its name and its columns.
 create table if not exists postrider.existing (
     slot   text not null,
     number bigint not null,
@@ -318,6 +366,13 @@ create table if not exists postrider.existing (
     cells  bytea[] not null,
     primary key (slot, number)
 );
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'existing'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.existing';
+    comment on table postrider.existing is
+        'Internal: copies of outbox rows that no slot will stream. They are sent in order, before anything else.';
+end if;
 
 -- What is undelivered, by aggregate.
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_undelivered') then
@@ -367,14 +422,15 @@ if not exists (select from pg_class where relnamespace = to_regnamespace('postri
     create index if not exists cancellation_latest on postrider.cancellation (hashtextextended(outbox_id, 0), number);
 end if;
 
--- Returns a UUID of version 7: the time in milliseconds, the version, and the rest of a random UUID. Such ids are added
--- at the end of an index, whereas random ones change a different page each, which is then written to the WAL in full.
+-- The id consists of the time in milliseconds, the version, and the rest of a random UUID. Such ids are added at the end of
+-- an index, whereas random ones change a different page each, which is then written to the WAL in full.
 create or replace function postrider.uuidv7() returns uuid
 language plpgsql parallel safe set search_path = pg_catalog, pg_temp as $$
 begin
     return (lpad(to_hex(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(gen_random_uuid()::text, 16))::uuid;
 end
 $$;
+comment on function postrider.uuidv7 is 'Returns a UUID of version 7, which begins with the current time.';
 
 grant execute on function postrider.uuidv7 to public;
 
@@ -422,8 +478,7 @@ if exists (select from pg_proc where pronamespace = to_regnamespace('postrider')
     $$;
 end if;
 
--- Writes an event in the caller's transaction, with the caller's rights on the table, and returns its id. The
--- arguments are the table's columns, with the same types and defaults; name those after the payload.
+-- The arguments are the table's columns, with the same types and defaults; name those after the payload.
 create or replace function postrider.emit(
     aggregate_type text,
     aggregate_id   text,
@@ -493,9 +548,11 @@ begin
     return emit.id;
 end
 $$;
+comment on function postrider.emit(text, text, text, json, uuid, integer, jsonb, timestamptz, bigint, text, text, text,
+    text, text, text, timestamptz) is
+    'Writes an event in the caller''s transaction, with the caller''s rights on the table, and returns its id.';
 
--- Cancels the scheduled event whose outbox row has this id, if the caller's transaction commits before the event is
--- due. It has no effect on any other event. A UUID is also recorded in the form in which PostgreSQL prints it.
+-- A cancellation has no effect on any other event. A UUID is also recorded in the form in which PostgreSQL prints it.
 create or replace function postrider.cancel(id anycompatible) returns void
 language plpgsql set enable_seqscan = off set enable_sort = off set jit = off as $$
 declare
@@ -525,9 +582,10 @@ begin
     end loop;
 end
 $$;
+comment on function postrider.cancel(anycompatible) is
+    'Cancels the scheduled event whose outbox row has this id, if the caller commits before the event is due.';
 
--- Makes `id` the event of a timer, and cancels its previous event. The row lock makes concurrent callers take turns in
--- the order of their commits. This function is internal; use schedule and cancel.
+-- The row lock makes concurrent callers take turns in the order of their commits.
 create or replace function postrider.replace_timer(aggregate_type text, aggregate_id text, name text, id uuid, due timestamptz)
 returns void language plpgsql set enable_seqscan = off as $$
 declare
@@ -553,18 +611,19 @@ begin
     end if;
 end
 $$;
+comment on function postrider.replace_timer(text, text, text, uuid, timestamptz) is
+    'Internal: makes an event the pending one of a timer, and cancels its previous event. Use schedule and cancel.';
 
--- Cancels the pending event of a timer, if there is one.
 create or replace function postrider.cancel(aggregate_type text, aggregate_id text, name text) returns void
 language plpgsql as $$
 begin
     perform postrider.replace_timer(aggregate_type, aggregate_id, name, null, null);
 end
 $$;
+comment on function postrider.cancel(text, text, text) is 'Cancels the pending event of a timer, if there is one.';
 
--- Writes an event that is sent at due_at, cancels the pending event of the same timer, and returns the new event's id.
--- A timer is identified by its aggregate and its name, which defaults to the event type. The arguments after the name
--- are those of emit.
+-- A timer is identified by its aggregate and its name, which defaults to the event type. The arguments after the name are
+-- those of emit.
 create or replace function postrider.schedule(
     aggregate_type text,
     aggregate_id   text,
@@ -594,8 +653,10 @@ begin
         aggregate_seq, correlation_id, causation_id, traceparent, routing_key, exchange, content_type, due_at);
 end
 $$;
+comment on function postrider.schedule(text, text, text, json, timestamptz, text, uuid, integer, jsonb, timestamptz, bigint,
+    text, text, text, text, text, text) is
+    'Writes an event that is sent at due_at, cancels the pending event of the same timer, and returns the new id.';
 
--- Identifies the session that holds the slot or the lease, or returns null if there is none.
 create or replace function postrider.active_session(relay_name text) returns text
 language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 begin
@@ -607,12 +668,13 @@ begin
         where s.slot_name = relay_name and s.database = current_database());
 end
 $$;
+comment on function postrider.active_session is
+    'Internal: identifies the session that holds the slot or the lease, or returns null if there is none.';
 
 grant execute on function postrider.active_session to public;
 
--- Applies an operator's decision to the stored events of one relay: all undelivered events of the given aggregates, and
--- the events at the given positions. It returns the ids of the requests that announce the decision to the relay, and the
--- number of changed rows. This function is internal; use the commands.
+-- The decision covers all undelivered events of the given aggregates, and the events at the given positions. The results
+-- are the ids of the requests that announce the decision to the relay, and the number of changed rows.
 --
 -- A request's argument has the member "sender" if that session of the relay may have loaded one of the events. The caller
 -- then waits until relay.decisions_seen has the request, because the event becomes delivered if the broker confirms it.
@@ -727,11 +789,13 @@ begin
     end if;
 end
 $$;
+comment on function postrider.decide is
+    'Internal: applies an operator''s decision to the stored events of one relay. Use the postrider commands.';
 
 revoke execute on function postrider.decide from public;
 
--- Removes the message and the aggregate's name from the given quarantine rows, for `postrider erase`, and returns their
--- number. An undelivered row becomes discarded. The row itself stays, so that the event is not sent if the slot resends it.
+-- `postrider erase` calls this function. An undelivered row becomes discarded. The row itself stays, so that the event is
+-- not sent if the slot resends it.
 create or replace function postrider.erase(slots text[], commit_lsns pg_lsn[], indexes bigint[]) returns bigint
 language sql security definer set search_path = pg_catalog, pg_temp as $$
     select postrider.decide(n.slot, 'erase', null, array_agg(n.commit_lsn), array_agg(n.index), null)
@@ -751,12 +815,14 @@ language sql security definer set search_path = pg_catalog, pg_temp as $$
         returning 1)
     select count(*) from erased
 $$;
+comment on function postrider.erase is
+    'Internal: removes the message and the aggregate''s name from quarantine rows, and returns their number.';
 
 revoke execute on function postrider.erase from public;
 
--- Makes one relay drop the events with the given ids or aggregates that are committed but not stored, for `postrider erase`.
--- The relay reads the request before the first event of each session, and no task stores such an event after this commit. A
--- polling relay compares times instead of positions, because a recovery gives its unread events new positions.
+-- `postrider erase` calls this function. The relay reads the request before the first event of each session, and no task
+-- stores such an event after this commit. A polling relay compares times instead of positions, because a recovery gives its
+-- unread events new positions.
 --
 -- The caller waits for the "sender" as it does after postrider.decide. If the broker has confirmed some of the events
 -- meanwhile, decisions_seen then has their number in "delivered", under the request's id.
@@ -803,20 +869,24 @@ begin
     return is_followed;
 end
 $$;
+comment on function postrider.erase_unstored is
+    'Internal: makes one relay drop the committed but unstored events with the given ids or aggregates.';
 
 revoke execute on function postrider.erase_unstored from public;
 
--- Cancels the given scheduled rows of one relay, for `postrider scheduled cancel`, and returns their number. Unlike
--- postrider.cancel, it leaves other relays and replays of the same event alone.
+-- `postrider scheduled cancel` calls this function. Unlike postrider.cancel, it leaves other relays and replays of the same
+-- event alone.
 create or replace function postrider.cancel_stored(slot_name text, commit_lsns pg_lsn[], indexes bigint[]) returns bigint
 language sql security definer set search_path = pg_catalog, pg_temp as $$
     select changed from postrider.decide(slot_name, 'cancel', null, commit_lsns, indexes, null)
 $$;
+comment on function postrider.cancel_stored is
+    'Internal: cancels the given scheduled rows of one relay, and returns their number.';
 
 revoke execute on function postrider.cancel_stored from public;
 
--- The events in postrider.outbox, for an application's tests. The last four columns describe the message that a relay with
--- the default configuration publishes. Two columns are read through JSON, because an older outbox lacks them.
+-- The last four columns describe the message that a relay with the default configuration publishes. Two columns are read
+-- through JSON, because an older outbox lacks them.
 create or replace function postrider.emitted()
 returns table (number bigint, id uuid, aggregate_type text, aggregate_id text, event_type text, body text,
     due_us bigint, cancelled boolean, correlation_id text, exchange text, routing_key text, content_type text, headers jsonb)
@@ -844,9 +914,12 @@ begin
     order by 1;
 end
 $$;
+comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
--- The version of the objects in all files except those of the inbox. Raise it in each release that changes them.
+-- Raise the version in each release that changes a file other than those of the inbox.
 create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 11 $$;
+comment on function postrider.schema_version() is
+    'Returns the version of the objects in this schema, except those of the inbox.';
 
 -- The statements end here.
     execute list_own_objects into own_after;

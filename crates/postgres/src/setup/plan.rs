@@ -34,6 +34,11 @@ impl Planned {
     pub(super) fn adds_columns(&self) -> bool {
         !self.present && (self.sql.starts_with("create table ") || self.object.starts_with("columns of "))
     }
+
+    /// Whether the step creates or replaces this table or function of the schema `postrider`.
+    fn writes(&self, name: &str) -> bool {
+        !self.present && self.object.ends_with(&format!(" postrider.{name}"))
+    }
 }
 
 /// The privileges needed to create an object, which determine the advice for SQLSTATE 42501.
@@ -86,7 +91,7 @@ pub(crate) async fn changed_objects(admin: &Admin, target: &RelayTarget) -> Resu
     let catalog = catalog(admin).await?;
     let mut changed = catalog.relay_objects(target, catalog.exists("poller"));
     changed.retain(|object| match &object.kind {
-        Kind::Role(_) => false,
+        Kind::Role(_) | Kind::Comment => false,
         Kind::Grant(role) if role != "public" => false,
         _ => object.name != "outbox" && !catalog.is_current(object),
     });
@@ -110,7 +115,9 @@ pub(super) async fn steps(admin: &Admin, component: Component<'_>) -> Result<Vec
     };
     // The version comes last, so that a partly applied `--dry-run` script does not claim to be complete.
     wanted.sort_by_key(is_version);
-    let is_newer = wanted.iter().any(|object| is_version(object) && catalog.has_newer(object));
+    let is_newer = wanted
+        .iter()
+        .any(|object| object.kind == Kind::Function && is_version(object) && catalog.has_newer(object));
     wanted.retain(|object| match (component, &object.kind) {
         // Roles belong to the whole cluster. Their existence must not give them access to this database.
         (Component::Relay(_) | Component::Polling(_), Kind::Grant(role)) => {
@@ -120,7 +127,23 @@ pub(super) async fn steps(admin: &Admin, component: Component<'_>) -> Result<Vec
         (Component::Roles(..), kind) => matches!(kind, Kind::Role(_) | Kind::Grant(_)),
         _ => true,
     });
-    Ok(wanted.into_iter().filter_map(|object| catalog.step(object, is_newer)).collect())
+    let (mut steps, mut comments) = (Vec::<Planned>::new(), Vec::new());
+    for object in wanted {
+        if object.kind != Kind::Comment {
+            steps.extend(catalog.step(object, is_newer));
+        } else if !is_newer && catalog.needs_comment(&object) {
+            // A comment is part of the step that writes its object. The other comments share one step.
+            match steps.last_mut().filter(|step| step.writes(&object.name)) {
+                Some(step) => step.sql = format!("{};\n{}", step.sql, object.sql),
+                None => comments.push(object.sql),
+            }
+        }
+    }
+    if !comments.is_empty() {
+        let object = "comments on the tables and functions".to_owned();
+        steps.push(Planned { object, present: false, sql: comments.join(";\n"), needs: Needs::Schema });
+    }
+    Ok(steps)
 }
 
 impl Catalog {
@@ -169,12 +192,18 @@ impl Catalog {
         !object.is_due && object.facts.iter().all(|fact| self.facts.contains(fact))
     }
 
+    /// Whether a comment is missing or outdated, and the current role may set it. Nothing depends on a comment, so `init`
+    /// does not require ownership for one. The step of a table's comment has that condition in its own test.
+    fn needs_comment(&self, comment: &Object) -> bool {
+        let is_unowned = self.facts.contains(&format!("unowned {}", comment.name));
+        !self.is_current(comment) && !is_unowned
+    }
+
     fn relay_objects(&self, target: &RelayTarget, polling: bool) -> Vec<Object> {
         let mut wanted: Vec<Object> = RELAY_SCRIPTS.iter().flat_map(|script| self.objects(script)).collect();
         if self.exists("drop_outbox_partition") {
-            wanted.extend(
-                self.objects(PARTITIONED_SQL).into_iter().filter(|object| object.kind == Kind::Function),
-            );
+            let partitioned = self.objects(PARTITIONED_SQL).into_iter();
+            wanted.extend(partitioned.filter(|object| matches!(object.kind, Kind::Function | Kind::Comment)));
         }
         if polling {
             wanted.extend(self.objects(POLLING_SQL));
@@ -214,7 +243,7 @@ impl Catalog {
             Kind::Grant(role) if name == "postrider" => format!("usage of the schema for {role}"),
             Kind::Grant(role) if !present => format!("privileges on postrider.{name} for {role}"),
             Kind::Upgrade(step) if !present => step.clone(),
-            Kind::Grant(_) | Kind::Upgrade(_) => return None,
+            Kind::Grant(_) | Kind::Upgrade(_) | Kind::Comment => return None,
         };
         let needs = match kind {
             Kind::Schema => Needs::Database,

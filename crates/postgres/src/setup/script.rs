@@ -1,8 +1,8 @@
 //! Parses the files in `sql/` into objects, each with the catalog facts that show it to be up to date.
 //!
 //! Most steps in those files are `if` blocks that state their own test and name, and may contain any SQL. Beyond those, this
-//! module knows the statements that lock no table: schemas, tables, functions and privileges. A test fails if a file contains
-//! anything else.
+//! module knows the statements that lock no table: schemas, tables, privileges, and functions with their comments. A test
+//! fails if a file contains anything else.
 
 use std::collections::HashSet;
 
@@ -21,13 +21,15 @@ pub(super) enum Kind {
     Role(String),
     /// Privileges for this role.
     Grant(String),
+    /// The comment on a table or a function.
+    Comment,
 }
 
 /// One object, and the SQL that creates or updates it.
 #[derive(Clone, Debug)]
 pub(super) struct Object {
     pub(super) kind: Kind,
-    /// The unqualified name. For upgrades and grants, the name of the object that they belong to.
+    /// The unqualified name. For upgrades, grants and comments, the name of the object that they belong to.
     pub(super) name: String,
     /// The rows that [`CATALOG`] returns if the object is up to date.
     pub(super) facts: Vec<String>,
@@ -69,6 +71,8 @@ union all select 'body ' || proname || ' ' || prosrc from p
 union all select 'setting ' || proname || ' ' || lower(split_part(setting, '=', 1)) from p, unnest(proconfig) setting
 union all select 'security ' || proname || case when prosecdef then ' definer' else ' invoker' end from p
 union all select 'owner ' || proname || ' ' || proowner::regrole from p
+union all select 'unowned ' || proname from p where not pg_has_role(proowner, 'usage')
+union all select concat_ws(' ', 'comment', proname, obj_description(oid, 'pg_proc')) from p
 union all select 'protected ' || proname from p where not has_function_privilege('public', oid, 'execute')
 union all select 'default ' || proname || ' ' || call[1]
     from p, regexp_matches(pg_get_function_arguments(p.oid), '([a-z0-9_.]+[(][)])', 'g') call
@@ -137,6 +141,7 @@ fn add_step(objects: &mut Vec<Object>, step: &str, sql: &str, is_due: bool) -> O
         "role" => Kind::Role(sql[sql.find("create role ")?..].split(';').next()?.to_owned()),
         "function" if !is_due => return Some(()),
         "function" => Kind::Function,
+        "comment on the table" => Kind::Comment,
         _ => Kind::Upgrade(step.to_owned()),
     };
     push(objects, Object { kind, name: name.to_owned(), facts: Vec::new(), is_due, sql: sql.to_owned() });
@@ -177,6 +182,9 @@ fn add(objects: &mut Vec<Object>, sql: &str) -> Option<()> {
         objects.push(object(kind, name, vec![format!("exists {name}")]));
     } else if let Some(name) = name_after("create or replace function ") {
         push(objects, object(Kind::Function, name, function_facts(name, sql)?));
+    } else if let Some(name) = name_after("comment on function ") {
+        let text = sql.split_once('\'')?.1.strip_suffix('\'')?.replace("''", "'");
+        objects.push(object(Kind::Comment, name, vec![format!("comment {name} {text}")]));
     } else if let Some(rest) = sql.strip_prefix("revoke execute on function ") {
         // The revocation is part of the function's step, so the function never exists without it.
         for name in split_list(rest.strip_suffix("from public")?) {

@@ -5,7 +5,7 @@ use postrider_postgres::{SCHEMA_SQL, SQL_FILES};
 use testenv::{Sql, eventually};
 use tokio_postgres::error::SqlState;
 
-use crate::support::{LIMIT, TestEnv, shared, socket_url};
+use crate::support::{INIT, LIMIT, TestEnv, shared, socket_url};
 
 fn all_files() -> String {
     let order = ["outbox_partitioned", "schema", "coverage", "polling", "roles", "inbox", "inbox_deferred"];
@@ -69,6 +69,68 @@ async fn the_files_repair_each_kind_of_object_and_leave_no_setting() -> Result<(
         env.execute(&files).await?;
         assert_eq!(text(&env.sql, state).await?, expected, "{damage}");
     }
+    Ok(())
+}
+
+/// The name and the comment of each function, table and view.
+const COMMENTS: &str = "
+select 'function ' || proname, obj_description(oid, 'pg_proc') from pg_proc where pronamespace = 'postrider'::regnamespace
+union all select 'table ' || relname, obj_description(oid, 'pg_class') from pg_class
+where relnamespace = 'postrider'::regnamespace and relkind in ('r', 'p', 'v', 'm') order by 1, 2";
+
+const REMOVE_COMMENTS: &str = "do $$ declare object record; begin
+    for object in select o.* from pg_description, pg_identify_object(classoid, objoid, 0) o where schema = 'postrider' loop
+        execute format('comment on %s %s is null', object.type, object.identity);
+    end loop;
+end $$";
+
+async fn comments(env: &TestEnv) -> Result<Vec<(String, Option<String>)>> {
+    Ok(env.sql.query(COMMENTS, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_function_and_table_has_a_one_line_comment() -> Result<()> {
+    let (env, files) = (TestEnv::empty("files_comments").await?, all_files());
+    env.execute(&files).await?;
+    let (expected, manual) = (comments(&env).await?, include_str!("../../../../docs/sql.md"));
+    for (object, comment) in &expected {
+        let comment = comment.as_deref().with_context(|| format!("the {object} has no comment"))?;
+        assert!(comment.len() <= 120 && comment.ends_with('.') && !comment.contains('\n'), "{comment}");
+        if let Some(name) = object.strip_prefix("function ") {
+            let is_public = manual.contains(&format!("\npostrider.{name}("));
+            assert_eq!(comment.starts_with("Internal: "), !is_public, "docs/sql.md disagrees about {name}");
+        }
+    }
+
+    // Both ways to upgrade add the comments, even if nothing else has changed.
+    env.execute(REMOVE_COMMENTS).await?;
+    env.execute(&files).await?;
+    assert_eq!(comments(&env).await?, expected);
+    env.execute(REMOVE_COMMENTS).await?;
+    env.init().await?;
+    env.owner.init_inbox(&mut |_| {}).await?;
+    assert_eq!(comments(&env).await?, expected);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn comments_need_no_privilege_and_spare_the_tables_of_others() -> Result<()> {
+    let env = TestEnv::ready("foreign_comments").await?;
+    env.execute(REMOVE_COMMENTS).await?;
+    let plan = env.admin().await?.init_plan(&env.target, INIT).await?;
+    assert!(plan.iter().all(|step| step.present), "{plan:?}");
+
+    env.execute(
+        "create role comments_application; alter table postrider.outbox owner to comments_application;
+         comment on table postrider.quarantine is 'Ask the payments team'",
+    )
+    .await?;
+    env.init().await?;
+    env.execute(SCHEMA_SQL).await?;
+    let comments = comments(&env).await?;
+    let uncommented: Vec<_> = comments.iter().filter(|(_, comment)| comment.is_none()).collect();
+    assert_eq!(uncommented, [&("table outbox".to_owned(), None)]);
+    assert!(comments.contains(&("table quarantine".to_owned(), Some("Ask the payments team".to_owned()))));
     Ok(())
 }
 

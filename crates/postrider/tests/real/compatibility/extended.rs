@@ -10,12 +10,14 @@ use super::scenario::{self, wait_states};
 use super::{RECORDED_NAME, deferred, expect_entries, releases, releases_with, waiting};
 use crate::support::{TestEnv, expect};
 
-/// Columns, indexes, function definitions and privileges of the schema.
+/// Columns, indexes, function definitions, comments and privileges of the schema.
 const DEFINITIONS: &str = "
 select concat_ws(' ', table_name, column_name, udt_name, is_nullable, column_default)
     from information_schema.columns where table_schema = 'postrider'
 union select indexdef from pg_indexes where schemaname = 'postrider'
 union select pg_get_functiondef(oid) from pg_proc where pronamespace = 'postrider'::regnamespace
+union select concat_ws(' ', identity, description)
+    from pg_description, pg_identify_object(classoid, objoid, objsubid) where schema = 'postrider'
 union select concat_ws(' ', grantee, privilege_type, table_name)
     from information_schema.table_privileges where table_schema = 'postrider'
 union select concat_ws(' ', grantee, privilege_type, table_name, column_name)
