@@ -93,6 +93,7 @@ pub mod internal {
     pub use crate::quarantine::rewrite::RebuiltMessage;
     pub use crate::setup::init::PublishedTables;
     pub use crate::setup::slot::UnsentEvents;
+    pub use crate::sql::quote::literal;
     pub use crate::sql::state::RowState;
     pub use crate::sql::target::Marking;
 

@@ -5,7 +5,7 @@ pub(crate) mod payload;
 pub(crate) mod progress;
 pub(crate) mod report;
 pub(crate) mod screen;
-pub(crate) mod shell;
+pub(crate) mod suggest;
 pub(crate) mod table;
 
 use std::io::{ErrorKind, Write};

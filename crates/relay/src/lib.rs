@@ -18,6 +18,7 @@
 //! | `pgoutput` | Defines WAL positions and decodes the replication stream. |
 //!
 //! `compat` converts the interfaces of earlier versions to the current ones. No other module uses it.
+//! `shell` builds the commands that the other crates suggest in their messages.
 
 mod ack;
 mod compat;
@@ -29,6 +30,7 @@ mod pgoutput;
 mod publish;
 pub mod quarantine;
 mod relay;
+mod shell;
 
 pub use ack::{CheckId, CheckOutcome, ProtocolError, Watermark};
 pub use context::{
@@ -58,4 +60,5 @@ pub mod internal {
     pub use crate::mapping::{EventRow, Item, ReplayOrigin};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
     pub use crate::quarantine::waiting::WaitingStats;
+    pub use crate::shell::{Quotes, ShellCommand, is_hidden};
 }

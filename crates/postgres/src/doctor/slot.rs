@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use postrider_relay::Lsn;
+use postrider_relay::internal::{Quotes, ShellCommand};
 
 use super::server_facts::ServerFacts;
 use super::{Finding, FindingCode};
@@ -199,10 +200,10 @@ fn not_synchronized(target: &RelayTarget, inspection: &Inspection) -> Finding {
     let why = "a failover loses the slot and its undelivered events; stop the relay to alter the slot, \
         and set sync_replication_slots = on on the standbys";
     let database = inspection.database.replace('\\', "\\\\").replace('\'', "\\'");
-    let command = format!(
-        "psql \"dbname='{database}' replication=database\" -c 'ALTER_REPLICATION_SLOT {} (FAILOVER true)'",
-        double_quoted(slot)
-    );
+    let command = ShellCommand::new("psql")
+        .quotes(Quotes::Double)
+        .argument(&format!("dbname='{database}' replication=database"))
+        .option("-c", &format!("ALTER_REPLICATION_SLOT {} (FAILOVER true)", double_quoted(slot)));
     Finding::warning(FindingCode::NotOnStandbys, what, why).fix(command)
 }
 

@@ -1,5 +1,7 @@
 //! Finds the slots of other relays that nobody reads. One remains when `postgres.slot` is changed or `init` runs without it.
 
+use postrider_relay::internal::ShellCommand;
+
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
@@ -15,9 +17,10 @@ pub async fn unread_slots(admin: &Admin, own_slot: &str) -> Result<Vec<FatalProb
     let warning = |row: &tokio_postgres::Row| {
         let (slot, retained): (&str, &str) = (row.get("slot"), row.get("retained"));
         let what = format!("no relay reads the slot {slot}, which retains {retained} of WAL");
+        let [drop, forget] = ["postrider slot drop", "postrider slot forget"]
+            .map(|program| ShellCommand::new(program).argument(slot).flags("--yes"));
         let why = format!(
-            "that amount grows until its relay runs; if the relay is retired, run postrider slot drop {slot} --yes and \
-             postrider slot forget {slot} --yes"
+            "that amount grows until its relay runs; if the relay is retired, run {drop} and {forget}"
         );
         FatalProblem::new(Reason::SlotUnrecorded, what, why)
     };

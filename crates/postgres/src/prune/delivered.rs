@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use postrider_relay::internal::ShellCommand;
 use postrider_relay::{Lsn, Role};
 use tokio_postgres::types::{PgLsn, Type};
 
@@ -319,8 +320,8 @@ fn explain(source: Source, slot: &str, held: &str) -> String {
         "gap" => format!("the {} {slot} has a gap: run postrider recover for it", source.reader_name()),
         "backfill" => format!("the slot {slot} has an unfinished backfill: run postrider recover for it"),
         _ => format!(
-            "the slot {slot} is lost or its relay is down: start or recover that relay, or retire it with \
-             postrider slot forget {slot}"
+            "the slot {slot} is lost or its relay is down: start or recover that relay, or retire it with {}",
+            ShellCommand::new("postrider slot forget").argument(slot)
         ),
     }
 }

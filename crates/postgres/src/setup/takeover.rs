@@ -3,6 +3,8 @@
 //! Such a relay has collected every event since its set-up, although the poller has sent them. The marks in the table are then
 //! the only record of what is still unsent, so the relay must be removed and set up again with a backfill.
 
+use postrider_relay::internal::ShellCommand;
+
 use super::polling::{init_command, pausing_writers};
 use super::slot::{UnsentEvents, slot_drop, slot_forget};
 use crate::connect::admin::Admin;
@@ -152,9 +154,10 @@ pub async fn steps_to_start_over(
     inspection: &Inspection,
 ) -> Result<Vec<String>, Error> {
     let slot = target.slot();
-    let forget = format!("postrider slot forget {slot} --yes");
+    let confirmed = |program| ShellCommand::new(program).argument(slot).flags("--yes").to_string();
+    let forget = confirmed("postrider slot forget");
     if inspection.poller().is_none() {
-        let drop = inspection.slot.is_some().then(|| format!("postrider slot drop {slot} --yes"));
+        let drop = inspection.slot.is_some().then(|| confirmed("postrider slot drop"));
         return Ok(drop
             .into_iter()
             .chain([forget, "postrider init --existing publish".to_owned()])

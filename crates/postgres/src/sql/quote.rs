@@ -18,7 +18,7 @@ pub(crate) fn double_quoted(name: &str) -> String {
 }
 
 /// Quotes an SQL string literal.
-pub(crate) fn literal(text: &str) -> String {
+pub fn literal(text: &str) -> String {
     let escape = if text.contains('\\') { "E" } else { "" };
     format!("{escape}'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

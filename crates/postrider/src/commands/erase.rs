@@ -16,9 +16,8 @@ use super::unread::UnreadJson;
 use super::{connect_to_relay, failure, selection, unconfirmed};
 use crate::cli::Erase;
 use crate::config::{Config, build};
-use crate::output::shell::quoted;
 use crate::output::table::{count, escape, escape_or_dash};
-use crate::output::{notice, print, print_json};
+use crate::output::{notice, print, print_json, suggest};
 
 const QUARANTINE: &str = "postrider.quarantine";
 const TIMER: &str = "postrider.timer";
@@ -190,13 +189,12 @@ async fn erase_events(
 }
 
 fn warn_about_other_relay(StoredElsewhere { relay, rows, undelivered, ids }: &StoredElsewhere) {
-    let options: Vec<_> = ids.iter().map(|id| format!("--id {}", quoted(id))).collect();
     let more = if *rows > ids.len() as u64 { "; then repeat this command to see the rest" } else { "" };
     notice(&format!(
         "not erased: the relay {relay} still stores {}, and may send {undelivered} of them. They belong to another outbox \
-         unless that relay once read one of these tables. If it did, run this with its configuration: postrider erase {}{more}",
+         unless that relay once read one of these tables. If it did, run this with its configuration: {}{more}",
         count(*rows, "matching event"),
-        escape(&options.join(" "))
+        suggest::erase(ids)
     ));
 }
 

@@ -16,9 +16,8 @@ use super::{connect_to_relay, selection};
 use crate::cli::Find;
 use crate::config::{Config, build};
 use crate::output::payload::Payload;
-use crate::output::shell::quoted;
 use crate::output::table::{Table, count, escape, escape_or_dash, or_dash};
-use crate::output::{notice, print, print_json};
+use crate::output::{notice, print, print_json, suggest};
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Outstanding, operator};
 
@@ -77,8 +76,8 @@ struct Event {
     new_route: Option<String>,
 }
 
-/// Stands for the event's id in [`Event::next_step`], so that equal steps can be printed once.
-const ID: &str = "\0";
+/// Stands for the command that replays the event in [`Event::next_step`], so that equal steps can be printed once.
+const REPLAY: &str = "\0";
 
 impl Event {
     fn aggregate(&self) -> Option<String> {
@@ -86,8 +85,15 @@ impl Event {
     }
 
     fn own_next_step(&self) -> Option<String> {
-        Some(self.next_step.as_ref()?.replace(ID, &quoted(self.id.as_deref().unwrap_or("ID"))))
+        let (step, id) = (self.next_step.as_ref()?, self.id.as_deref().unwrap_or("ID"));
+        // No command accepts an empty id.
+        let is_possible = !id.is_empty() || !step.contains(REPLAY);
+        is_possible.then(|| with_replay(step, id))
     }
+}
+
+fn with_replay(step: &str, id: &str) -> String {
+    step.replace(REPLAY, &suggest::replay(id).to_string())
 }
 
 pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCode> {
@@ -167,7 +173,7 @@ fn page(events: &[Event]) -> String {
     for (first, number) in groups {
         let (which, next_step) = match &first.message_id {
             Some(id) if number == 1 => (escape(id), first.own_next_step()),
-            _ => (count(number, "event"), first.next_step.as_ref().map(|step| step.replace(ID, "ID"))),
+            _ => (count(number, "event"), first.next_step.as_ref().map(|step| with_replay(step, "ID"))),
         };
         page.extend([format!("\n{which}, {}: {}\n", state_name(first), escape(&first.detail))]);
         page.extend(next_step.map(|step| format!("  next: {}\n", escape(&step))));

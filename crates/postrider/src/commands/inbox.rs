@@ -11,6 +11,7 @@ use anyhow::bail;
 use postrider_postgres::internal::deferred::{PAGE, Selection, oldest_first};
 use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRecord, Prunable};
+use postrider_relay::internal::Quotes;
 
 use self::deferred::Extent;
 use crate::cli::{Inbox, MessageSelection};
@@ -125,7 +126,7 @@ async fn resolve_id(
         _ => {
             let rows =
                 records.iter().map(|record| &record.row).chain(messages.iter().map(|message| &message.row));
-            let sources: Vec<_> = rows.map(|row| format!("{:?}", row.source)).collect();
+            let sources: Vec<_> = rows.map(|row| Quotes::Double.around(&row.source)).collect();
             bail!(
                 "choose between several messages with this id: give --source with one of {}",
                 sources.join(", ")

@@ -1,7 +1,9 @@
 //! Describes a route, and says how to make it work.
 
+use postrider_relay::internal::Quotes;
+
 use crate::health::Failing;
-use crate::output::shell::quoted;
+use crate::output::suggest;
 
 pub(super) fn describe(exchange: &str, routing_key: &str) -> String {
     format!("exchange {exchange:?}, routing key {routing_key:?}")
@@ -24,13 +26,9 @@ pub(super) fn exchange_step(exchange: &str) -> String {
 }
 
 pub(super) fn binding_step(exchange: &str, routing_key: &str) -> String {
-    let key = quoted(routing_key);
     let command = match exchange {
-        "" => format!("declare the queue {key}"),
-        _ => format!(
-            "bind a queue (postrider queue declare NAME --exchange {} --bind {key})",
-            quoted(exchange)
-        ),
+        "" => format!("declare the queue {}", Quotes::IfNeeded.around(routing_key)),
+        _ => format!("bind a queue ({})", suggest::bind_queue(exchange, routing_key)),
     };
     format!("{command}, or correct rabbitmq.routing_key")
 }

@@ -9,9 +9,10 @@ use std::process::ExitCode;
 use anyhow::bail;
 use postrider_postgres::internal::operator::Unread;
 use postrider_postgres::internal::preflight::Intent;
-use postrider_postgres::internal::{Skipped, UnsentEvents, preflight, setup};
+use postrider_postgres::internal::{Skipped, UnsentEvents, literal, preflight, setup};
 use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Reason, Slot, SlotOptions, Source};
 use postrider_relay::Lsn;
+use postrider_relay::internal::ShellCommand;
 use serde::Serialize;
 
 use super::setup_progress::{print_progress, print_waiting};
@@ -206,7 +207,8 @@ async fn drop_slot(
     if let Some(events) = stored.and_then(describe) {
         notice(&format!(
             "the relay has also stored {events}, and cannot send them without a slot. To send them, run postrider \
-             recover with its configuration; to delete them, run postrider slot forget {name} --yes"
+             recover with its configuration; to delete them, run {}",
+            ShellCommand::new("postrider slot forget").argument(name).flags("--yes")
         ));
     }
     if json {
@@ -331,8 +333,9 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
     }
     if preflight::source(admin, name).await? == Source::Polling {
         bail!(
-            "forget the relay {name}: it polls; remove it with: select postrider.stop_polling('{name}'); if it has stored \
-             events, repeat this command afterwards to delete them"
+            "forget the relay {name}: it polls; remove it with: select postrider.stop_polling({}); if it has stored \
+             events, repeat this command afterwards to delete them",
+            literal(name)
         );
     }
     let was_recorded = setup::slot_forget(admin, name).await?;
@@ -361,7 +364,8 @@ async fn change(
         if matches!(preflight::source(admin, name).await, Ok(Source::Polling)) {
             bail!(
                 "{action} the slot {name}: this relay polls and has no slot; if you want to remove the relay and its \
-                 triggers, run: select postrider.stop_polling('{name}')"
+                 triggers, run: select postrider.stop_polling({})",
+                literal(name)
             );
         }
         bail!("{action} the slot {name}: it does not exist");

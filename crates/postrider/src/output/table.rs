@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use console::{measure_text_width, truncate_str};
+use postrider_relay::internal::is_hidden;
 
 use super::color::{state, title};
 use super::print;
@@ -97,26 +98,6 @@ pub(crate) fn escape(text: &str) -> String {
 /// Like [`escape`], but keeps line breaks and appends a newline.
 pub(crate) fn escape_lines(text: &str) -> String {
     text.split('\n').map(escape).collect::<Vec<_>>().join("\n") + "\n"
-}
-
-/// Whether a character is a control character, a line separator or an invisible format character (category
-/// Cf).
-pub(crate) fn is_hidden(character: char) -> bool {
-    character.is_control()
-        || matches!(
-            character,
-            '\u{ad}'
-                | '\u{61c}'
-                | '\u{180e}'
-                | '\u{200b}'..='\u{200f}'
-                | '\u{2028}'..='\u{202e}'
-                | '\u{2060}'..='\u{206f}'
-                | '\u{feff}'
-                | '\u{fff9}'..='\u{fffb}'
-                | '\u{1bca0}'..='\u{1bca3}'
-                | '\u{1d173}'..='\u{1d17a}'
-                | '\u{e0000}'..='\u{e007f}'
-        )
 }
 
 /// Formats name-value pairs as two aligned columns.

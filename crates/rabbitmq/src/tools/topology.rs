@@ -7,6 +7,7 @@ mod plan;
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeBindOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
+use postrider_relay::internal::{Quotes, ShellCommand};
 use tokio::time::timeout;
 
 use super::connection::LapinConnection;
@@ -271,9 +272,13 @@ fn repair_steps(topology: &Topology, missing: &[&TopologyObject], in_use: &str) 
     let mut steps = vec!["Stop the standby relays, and then the active one.".to_owned()];
     // A consumer reads no partition while one is missing. Nothing is routed to a queue that is bound in this way.
     steps.extend(missing.iter().filter_map(|object| match object {
-        TopologyObject::Queue { name, .. } => Some(format!(
-            "Let the consumers subscribe again: postrider queue declare '{name}' --exchange amq.direct --bind unused"
-        )),
+        TopologyObject::Queue { name, .. } => {
+            let declare = ShellCommand::new("postrider queue declare").quotes(Quotes::Single).argument(name);
+            Some(format!(
+                "Let the consumers subscribe again: {}",
+                declare.flags("--exchange amq.direct --bind unused")
+            ))
+        }
         _ => None,
     }));
     steps.push("Wait until all partitions are empty, and stop the consumers.".to_owned());

@@ -3,6 +3,7 @@
 //! They use `rabbitmqctl import_definitions`, which is the same in all supported versions and needs no plugin.
 //! `rabbitmqadmin` is avoided because its versions 1 and 2 have incompatible syntax.
 
+use postrider_relay::internal::{Quotes, ShellCommand};
 use serde_json::{Value, json};
 
 /// The name of the suggested dead-letter queue, and of its exchange unless the queue already names one.
@@ -10,7 +11,12 @@ pub(super) const DEAD_LETTERS: &str = "dead-letters";
 
 /// Returns the command that creates `definitions`. Objects that already exist are left unchanged.
 pub(super) fn import(definitions: &Value) -> String {
-    format!("printf %s {} | rabbitmqctl import_definitions", quoted(&definitions.to_string()))
+    format!("{} | rabbitmqctl import_definitions", command("printf %s").argument(&definitions.to_string()))
+}
+
+/// Starts a command for the broker, in which every value is quoted.
+pub(super) fn command(program: &'static str) -> ShellCommand {
+    ShellCommand::new(program).quotes(Quotes::Single)
 }
 
 pub(super) fn exchange(vhost: &str, name: &str, kind: &str) -> Value {
@@ -35,19 +41,4 @@ pub(super) fn dead_letter_queue(vhost: &str, source: &str, routing_key: &str) ->
         "queues": [queue(vhost, DEAD_LETTERS)],
         "bindings": [binding(vhost, source, DEAD_LETTERS, routing_key)],
     })
-}
-
-/// Quotes `text` as one argument for a POSIX shell.
-pub(super) fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shell_quoting_escapes_apostrophes() {
-        assert_eq!(quoted("it's"), "'it'\\''s'");
-    }
 }

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::clock;
-use super::definitions::{self, quoted};
+use super::definitions::{self, command};
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::http_client::management::Management;
@@ -149,7 +149,7 @@ fn check_queue(queue: &Queue, loss: Option<Loss>, vhost: &str) -> Vec<Finding> {
     let what = format!("the queue {name:?} is transient");
     let why = format!("{why}; recreating it with these commands also deletes its messages and bindings");
     let finding = Finding::broker(Code::QueueTransient, Level::Warning, what, why)
-        .fix(format!("rabbitmqctl delete_queue --vhost {} {}", quoted(vhost), quoted(name)))
+        .fix(command("rabbitmqctl delete_queue").option("--vhost", vhost).argument(name))
         .fix(definitions::import(&json!({"queues": [definitions::queue(vhost, name)]})));
     findings.push(finding);
     findings
@@ -199,7 +199,7 @@ fn without_statistics(vhost: &str, name: &str) -> Finding {
     let what = format!("the management API has no statistics for the queue {name:?}");
     let why = "its effective policy is unknown; check the policies yourself";
     Finding::broker(Code::QueueStatistics, Level::Warning, what, why)
-        .fix(format!("rabbitmqctl list_policies --vhost {}", quoted(vhost)))
+        .fix(command("rabbitmqctl list_policies").option("--vhost", vhost))
 }
 
 /// Returns what is behind the exchange or its alternate exchange, or `None` if the exchange does not

@@ -12,10 +12,11 @@ use postrider_rabbitmq::{
     agreed_frame_max, inspect,
 };
 use postrider_relay::Unrouted;
+use postrider_relay::internal::Quotes;
 use tokio::time::timeout;
 
 use super::certificates;
-use super::definitions::{self, quoted};
+use super::definitions::{self, command};
 use super::finding::{Finding, Level};
 use super::list::Code;
 use super::routing::{Destinations, permissions, publish_finding};
@@ -274,7 +275,7 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
             let finding = error(Code::Vhost, "the virtual host is in the path of the URL");
             // Otherwise the virtual host exists and the user has no permissions in it.
             let missing = outage.reason.contains("not found");
-            let add = format!("rabbitmqctl add_vhost {}", quoted(endpoint.vhost()));
+            let add = command("rabbitmqctl add_vhost").argument(endpoint.vhost()).to_string();
             finding.fixes(missing.then_some(add)).fix(permissions(endpoint))
         }
         OutageKind::Login => {
@@ -321,7 +322,11 @@ async fn check_queues(config: &Config, settings: &Settings) -> Vec<Finding> {
             let why = "the queues were not checked; this needs the rabbitmq_management plugin and a user with \
                  the policymaker tag (set_user_tags replaces existing tags) and at least empty permissions \
                  in the virtual host: rabbitmqctl set_permissions -p VHOST USER '^$' '^$' '^$'";
-            let tag = format!("rabbitmqctl set_user_tags {} policymaker", quoted(management.user()));
+            let tag = command("rabbitmqctl set_user_tags")
+                .argument(management.user())
+                .quotes(Quotes::IfNeeded)
+                .argument("policymaker")
+                .to_string();
             let fix = error.is::<Unauthorized>().then_some(tag);
             vec![Finding::broker(Code::Management, Level::Warning, what, why).fixes(fix)]
         }

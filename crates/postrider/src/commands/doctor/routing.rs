@@ -7,7 +7,7 @@ use postrider_postgres::{Admin, RelayTarget};
 use postrider_rabbitmq::internal::first_refused_key;
 use postrider_rabbitmq::{Endpoint, Settings, WriteFound};
 
-use super::definitions::quoted;
+use super::definitions::command;
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::commands::{preview, route};
@@ -66,7 +66,7 @@ pub(super) async fn check(
                 let what =
                     format!("failed to publish to exchange {exchange:?} with routing key {key:?}: {reply}");
                 let why = "events with this key would be quarantined (channel_closed)";
-                let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
+                let list = command("rabbitmqctl list_user_topic_permissions").argument(endpoint.login());
                 Some(Finding::broker(Code::TopicPermissions, Level::Error, what, why).fix(list))
             }
             other => publish_finding(&other, endpoint, exchange),
@@ -107,7 +107,7 @@ pub(super) fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange:
                 "an event with a forbidden routing key is quarantined (channel_closed); the broker \
                  answered a test key with {reply}"
             );
-            let list = format!("rabbitmqctl list_user_topic_permissions {}", quoted(endpoint.login()));
+            let list = command("rabbitmqctl list_user_topic_permissions").argument(endpoint.login());
             Some(Finding::broker(Code::TopicPermissions, Level::Warning, what, why).fix(list))
         }
         WriteFound::Refused(reply) if !reply.contains("refused") && !reply.contains("internal exchange") => {
@@ -135,6 +135,6 @@ pub(super) fn publish_finding(found: &WriteFound, endpoint: &Endpoint, exchange:
 }
 
 pub(super) fn permissions(endpoint: &Endpoint) -> String {
-    let (vhost, user) = (quoted(endpoint.vhost()), quoted(endpoint.login()));
-    format!("rabbitmqctl set_permissions --vhost {vhost} {user} '.*' '.*' '.*'")
+    let set = command("rabbitmqctl set_permissions").option("--vhost", endpoint.vhost());
+    set.argument(endpoint.login()).argument(".*").argument(".*").argument(".*").to_string()
 }

@@ -1,10 +1,10 @@
 //! Adds what the queues reveal to an event's explanation, and chooses the next step.
 
 use super::queues::Route;
-use super::{Event, ID, State};
+use super::{Event, REPLAY, State};
 use crate::commands::route;
 use crate::health::Failing;
-use crate::output::shell::quoted;
+use crate::output::suggest::{self, Events};
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
 const ASK_STATUS: &str = "if this lasts, postrider status shows what holds the relay back";
@@ -35,11 +35,9 @@ pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
         }
         State::Delivered => (
             unbound.map(|(cause, _)| cause + " now"),
-            Some(format!(
-                "if a queue is not bound or was purged, fix that and run: postrider replay --id {ID} --queue NAME"
-            )),
+            Some(format!("if a queue is not bound or was purged, fix that and run: {REPLAY} --queue NAME")),
         ),
-        State::Discarded => (None, Some(format!("to send it after all: postrider replay --id {ID}"))),
+        State::Discarded => (None, Some(format!("to send it after all: {REPLAY}"))),
         State::Scheduled => {
             let send = event
                 .stored_at
@@ -86,11 +84,9 @@ fn rejecting_queue(event: &Event) -> Option<(String, String)> {
 
 /// `bind` is the step that gives the event's route a queue, if it has none.
 fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<String>) {
-    let selection = match (event.aggregate(), event.stored_at) {
-        (Some(aggregate), _) => format!("--aggregate {}", quoted(&aggregate)),
-        (None, position) => format!("--position {}", position.unwrap_or_default()),
-    };
-    let retry = format!("postrider quarantine retry {selection}");
+    let (aggregate, position) = (event.aggregate(), event.stored_at.unwrap_or_default().to_string());
+    let events = aggregate.as_deref().map_or(Events::Position(&position), Events::Aggregate);
+    let (find, retry) = (suggest::find(events), suggest::quarantine_retry(events).to_string());
     let is_bound = event.queues.as_ref().is_some_and(|queues| !queues.is_empty()) && bind.is_none();
     let (cause, step) = match (event.reason.as_deref().unwrap_or_default(), &event.new_route) {
         (_, Some(route)) => {
@@ -98,9 +94,7 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
         }
         ("follower", _) => (
             None,
-            format!(
-                "fix or discard the earlier events that postrider find {selection} shows as quarantined; then run: {retry}"
-            ),
+            format!("fix or discard the earlier events that {find} shows as quarantined; then run: {retry}"),
         ),
         ("unrouted", _) if is_bound => (Some("a queue is bound now".to_owned()), retry),
         ("unrouted", _) => {

@@ -10,7 +10,7 @@ use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::{AggregateKey, Change, MappingSettings, Position, Unrouted, rfc3339_us};
 
 use super::queues::Route;
-use super::{Event, ID, State};
+use super::{Event, REPLAY, State};
 use crate::commands::selection::RowMapper;
 use crate::config::{Config, build};
 
@@ -77,8 +77,7 @@ pub(super) async fn collect(
         } else if is_filtered {
             event.state = State::Filtered;
             "the row does not match outbox.only; if that column has changed since the insert, the event may have been sent".clone_into(&mut event.detail);
-            event.next_step =
-                Some(format!("to send it anyway: postrider replay --id {ID} --include-filtered"));
+            event.next_step = Some(format!("to send it anyway: {REPLAY} --include-filtered"));
         } else {
             judge(&mut event, row, due_us, found.now_us, config);
             if let Some(aggregate) = aggregate.filter(|_| row.id.is_none() && event.state == State::Delivered)
@@ -170,8 +169,7 @@ fn due_at(due_us: i64) -> String {
 
 /// Decides the state of an event that has no quarantine row.
 fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, config: &Config) {
-    let replay =
-        Some(format!("if a consumer lacks it: postrider replay --id {ID}")).filter(|_| event.id.is_some());
+    let replay = Some(format!("if a consumer lacks it: {REPLAY}")).filter(|_| event.id.is_some());
     let is_cancelled =
         row.cancelled_us.zip(due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us);
     let has_filter = !config.outbox.only.is_empty();

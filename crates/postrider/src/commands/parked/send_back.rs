@@ -7,12 +7,13 @@ use anyhow::bail;
 use postrider_postgres::internal::operator;
 use postrider_postgres::{Admin, Error, InboxFilter, InboxRow};
 use postrider_rabbitmq::{ParkedMessage, ParkingError, ParkingQueue, SendBackTo};
+use postrider_relay::internal::Quotes;
 use serde::Serialize;
 
 use crate::commands::exit_code;
 use crate::commands::inbox::NO_INBOX;
 use crate::config::Config;
-use crate::output::shell::quoted;
+use crate::output::suggest;
 use crate::output::table::{count, escape, escape_or_dash};
 use crate::output::{JsonArray, notice, print};
 
@@ -131,6 +132,7 @@ impl InboxCheck {
         }
         for row in rows {
             let name = escape(&row.consumer);
+            let retry = suggest::inbox_retry(&row.consumer, &row.message_id, &row.source);
             let why = match row.status.as_str() {
                 "failed" if self.consumer.is_some() => {
                     operator::inbox_retry(admin, &row.consumer, &row.source, id).await?;
@@ -138,15 +140,13 @@ impl InboxCheck {
                 }
                 "failed" => format!(
                     "consumer {name} has failed on it {} and would park it again at the next failure: \
-                     first run `{}`, or add --consumer={}",
+                     first run `{retry}`, or add --consumer={}",
                     count(row.attempts.try_into().unwrap_or_default(), "time"),
-                    retry_command(&row),
-                    quoted(&row.consumer)
+                    Quotes::IfNeeded.around(&row.consumer)
                 ),
                 "reconcile" => format!(
                     "the lease of consumer {name} expired: check whether its external effect happened, and \
-                     if not, run `{}`",
-                    retry_command(&row)
+                     if not, run `{retry}`"
                 ),
                 "processing" => format!("consumer {name} is processing it"),
                 "completed" if message.reason().as_deref() == Some("mismatch") => format!(
@@ -182,14 +182,6 @@ fn mistyped(unknown_consumer: &str, rows: &[InboxRow]) -> Option<String> {
             escape(unknown_consumer)
         )
     })
-}
-
-/// Builds the `inbox retry` command for a row. The values are quoted because publishers control them.
-fn retry_command(row: &InboxRow) -> String {
-    let source =
-        if row.source.is_empty() { String::new() } else { format!(" --source={}", quoted(&row.source)) };
-    let (consumer, id) = (quoted(&row.consumer), quoted(&row.message_id));
-    format!("postrider inbox retry --consumer={consumer} --id={id}{source}")
 }
 
 /// The result for one message, as printed by `--json`.

@@ -11,7 +11,7 @@ use super::labels::{self, Severity, duration, number};
 use super::markup::Markup;
 use super::sections::{command, time};
 use crate::health::{DeliveryState, HealthState, NotReady, Undelivered};
-use crate::output::shell::quoted;
+use crate::output::suggest::{self, Events};
 use crate::output::table::escape;
 
 /// More events would push the figures off the screen.
@@ -86,16 +86,16 @@ impl Headline {
             page.tag("<p class=\"why\">").prose(&self.detail).tag("</p>");
         }
         match self.ready {
-            Err(NotReady::Postgres | NotReady::Broker) => command(page, "doctor", slot),
+            Err(NotReady::Postgres | NotReady::Broker) => command(page, "postrider doctor", slot),
             Err(NotReady::Held | NotReady::Stalled | NotReady::Saturated) if self.events.is_empty() => {
-                command(page, "status", slot);
+                command(page, "postrider status", slot);
             }
             _ => {}
         }
         if self.has_gap {
             page.tag("<div class=\"problem\"><p class=\"why\">There is a gap: some events may not have been sent.</p>");
             page.tag("<p>Pause your own jobs that delete outbox rows. To see the cause and the repair:</p>");
-            command(page, "doctor", slot);
+            command(page, "postrider doctor", slot);
             page.tag("</div>");
         }
         for event in &self.events {
@@ -178,27 +178,26 @@ fn advise(page: &mut Markup, event: &Undelivered, slot: &str) {
         (_, DeliveryState::Stuck { .. }) => page.tag("The last warnings below have the error."),
     };
     if let DeliveryState::Quarantined { .. } = event.state {
-        let retry = format!("quarantine retry --reason {}", event.reason);
+        let retry = format!("postrider quarantine retry --reason {}", event.reason);
         page.tag(" Then run:</p>");
         command(page, &retry, slot);
         if event.reason == Reason::Unrouted {
             page.tag("<p>If it is wrong, correct it in the configuration, restart the relay, and run:</p>");
-            command(page, &format!("{retry} --remap"), slot);
+            command(page, format!("{retry} --remap"), slot);
         }
         return;
     }
     if event.reason == Reason::Unrouted {
         page.tag(" If it is wrong, correct it in the configuration and restart the relay.");
     }
-    let (option, value) = match (&event.aggregate, &event.message_id) {
-        (Some(aggregate), _) => ("--aggregate", aggregate),
-        (None, Some(id)) => ("--id", id),
-        (None, None) => {
+    let events = match (&event.aggregate, &event.message_id) {
+        (Some(aggregate), _) => Events::Aggregate(aggregate),
+        (None, Some(id)) if !id.is_empty() => Events::Id(id),
+        _ => {
             page.tag("</p>");
             return;
         }
     };
-    let separator = if value.starts_with('-') { '=' } else { ' ' };
     page.tag(" To follow the event:</p>");
-    command(page, &format!("find {option}{separator}{}", quoted(value)), slot);
+    command(page, suggest::find(events), slot);
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Write as _};
 
-use crate::output::table::is_hidden;
+use postrider_relay::internal::is_hidden;
 
 /// An HTML document under construction.
 #[derive(Debug, Default)]

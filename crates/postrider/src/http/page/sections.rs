@@ -1,6 +1,7 @@
 //! The sections of the status page, from top to bottom.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use postrider_relay::rfc3339;
@@ -18,8 +19,8 @@ pub(super) fn time(unix_s: i64) -> String {
 }
 
 /// A command of Postrider with a button that copies it.
-pub(super) fn command(page: &mut Markup, arguments: &str, slot: &str) {
-    page.tag("<p class=\"command\"><code>postrider ").text(arguments);
+pub(super) fn command(page: &mut Markup, line: impl Display, slot: &str) {
+    page.tag("<p class=\"command\"><code>").text(line);
     if slot != "postrider" {
         page.tag(" --set postgres.slot=").text(slot);
     }
@@ -173,7 +174,7 @@ pub(super) fn quarantine(page: &mut Markup, health_state: &HealthState, slot: &s
             page.tag("</b>. Aggregates held back with them: <b class=\"n\">");
             page.text(number(aggregates as u64)).tag("</b>.</p>");
             reasons(page, &health_state.peers().quarantine.unwrap_or_default());
-            command(page, "quarantine list", slot);
+            command(page, "postrider quarantine list", slot);
         }
     }
     page.tag("</section>");

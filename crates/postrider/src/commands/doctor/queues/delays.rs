@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::policy::Policy;
 use super::{Finding, Level, Queue};
-use crate::commands::doctor::definitions::quoted;
+use crate::commands::doctor::definitions::command;
 use crate::commands::doctor::list::Code;
 
 const KEY: &str = "delayed-retry-type";
@@ -18,7 +18,7 @@ pub(super) fn check(queue: &Queue, policy: &mut Option<Policy>, vhost: &str) -> 
     let finding = Finding::broker(Code::DelayedRetry, Level::Warning, what, why);
     // An operator policy overrides a policy, and a policy overrides an argument.
     if queue.policy_value(KEY) != policy.as_ref().and_then(|policy| policy.definition.get(KEY)) {
-        return Some(finding.fix(format!("rabbitmqctl list_operator_policies --vhost {}", quoted(vhost))));
+        return Some(finding.fix(command("rabbitmqctl list_operator_policies").option("--vhost", vhost)));
     }
     let fixed = policy.insert(Policy::for_queue("ordered", &queue.name, policy.as_ref()));
     fixed.definition.insert(KEY.to_owned(), json!("disabled"));

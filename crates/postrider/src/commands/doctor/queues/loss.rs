@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::Queue;
 use super::policy::Policy;
-use crate::commands::doctor::definitions::quoted;
+use crate::commands::doctor::definitions::command;
 
 /// How a queue loses messages.
 #[derive(Debug, PartialEq)]
@@ -78,9 +78,10 @@ impl Loss {
         match &self.source {
             Source::Policy(policy) => policy
                 .set_command(vhost, self.fixed_policy().map(|policy| policy.definition).unwrap_or_default()),
-            Source::OperatorPolicy(name) => {
-                format!("rabbitmqctl clear_operator_policy --vhost {} {}", quoted(vhost), quoted(name))
-            }
+            Source::OperatorPolicy(name) => command("rabbitmqctl clear_operator_policy")
+                .option("--vhost", vhost)
+                .argument(name)
+                .to_string(),
             Source::Argument("overflow") => format!(
                 "stop the relay, delete the queue {queue:?} once it is empty, and declare and bind it again with \
                  x-overflow=reject-publish"

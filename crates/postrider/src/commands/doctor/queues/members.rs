@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use postrider_relay::internal::ShellCommand;
+
 use super::{Finding, Level, Queue};
 use crate::commands::doctor::list::Code;
 
@@ -37,7 +39,9 @@ fn offline(queue: &Queue) -> Option<Finding> {
         };
         let finding = Finding::broker(Code::QueueMembers, Level::Warning, what, why);
         // `start_app` helps only if the node's Erlang VM is still running.
-        finding.fixes(missing.iter().map(|node| format!("rabbitmqctl --node {node} start_app")))
+        finding.fixes(missing.iter().map(|node| {
+            ShellCommand::new("rabbitmqctl").option("--node", node).argument("start_app").to_string()
+        }))
     })
 }
 

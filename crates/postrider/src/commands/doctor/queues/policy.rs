@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::commands::doctor::definitions::quoted;
+use crate::commands::doctor::definitions::command;
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 pub(super) struct Policy {
@@ -32,16 +32,20 @@ impl Policy {
 
     /// Returns the command that replaces the policy's definition, or clears the policy if that is empty.
     pub(super) fn set_command(&self, vhost: &str, definition: Map<String, Value>) -> String {
-        let (vhost, name) = (quoted(vhost), quoted(&self.name));
         if definition.is_empty() {
-            return format!("rabbitmqctl clear_policy --vhost {vhost} {name}");
+            return command("rabbitmqctl clear_policy")
+                .option("--vhost", vhost)
+                .argument(&self.name)
+                .to_string();
         }
-        let (priority, apply_to, pattern) = (self.priority, quoted(&self.apply_to), quoted(&self.pattern));
-        let definition = quoted(&Value::Object(definition).to_string());
-        format!(
-            "rabbitmqctl set_policy --vhost {vhost} --priority {priority} --apply-to {apply_to} {name} {pattern} \
-             {definition}"
-        )
+        command("rabbitmqctl set_policy")
+            .option("--vhost", vhost)
+            .number("--priority", self.priority)
+            .option("--apply-to", &self.apply_to)
+            .argument(&self.name)
+            .argument(&self.pattern)
+            .argument(&Value::Object(definition).to_string())
+            .to_string()
     }
 }
 
