@@ -42,19 +42,39 @@ impl JsonPath {
     /// Parses `name`. Returns `None` if it is a plain column name or if `index` does not find one of its
     /// columns.
     pub(crate) fn named(name: &str, index: impl Fn(&str) -> Option<usize>) -> Option<JsonPath> {
-        let alternative = |name: &str| match index(name) {
-            Some(column) => Some(JsonPath { column, path: Vec::new(), is_text: true, or: None, unit: None }),
-            None => JsonPath::named(name, &index as &dyn Fn(&str) -> Option<usize>),
-        };
-        if let (number, unit @ Some(_)) = EpochUnit::split(name) {
-            return Some(JsonPath { unit, is_text: true, ..alternative(number)? });
+        let is_plain = EpochUnit::split(name).1.is_none() && !name.contains(OR) && !is_json_path(name);
+        if is_plain {
+            return None;
         }
-        if let Some((first, rest)) = name.split_once(OR) {
-            return Some(JsonPath { or: Some(Box::new(alternative(rest)?)), ..alternative(first)? });
+        Self::parse_unit(name, |alternatives| Self::parse_alternatives(alternatives, &index))
+    }
+
+    /// Parses an optional unit at the end of `text`, and leaves what precedes it to `parse_rest`.
+    fn parse_unit(text: &str, parse_rest: impl FnOnce(&str) -> Option<JsonPath>) -> Option<JsonPath> {
+        let (rest, unit) = EpochUnit::split(text);
+        let path = parse_rest(rest)?;
+        Some(if unit.is_some() { JsonPath { unit, is_text: true, ..path } } else { path })
+    }
+
+    /// Parses `A|B|…`, unless a column has that name.
+    fn parse_alternatives(text: &str, index: &impl Fn(&str) -> Option<usize>) -> Option<JsonPath> {
+        match text.split_once(OR) {
+            Some((first, others)) if index(text).is_none() => {
+                let first = Self::parse_unit(first, |path| Self::parse_path(path, index))?;
+                Some(JsonPath { or: Some(Box::new(Self::parse_alternatives(others, index)?)), ..first })
+            }
+            _ => Self::parse_path(text, index),
         }
-        let (column, path) = name.split_once(ARROW)?;
-        let is_text = name.rfind(ARROW).is_some_and(|last| name[last..].starts_with("->>"));
-        let path = path.split(ARROW).map(|step| step.strip_prefix('>').unwrap_or(step).into());
+    }
+
+    /// Parses a column's name, or `COLUMN->STEP->>STEP`.
+    fn parse_path(text: &str, index: &impl Fn(&str) -> Option<usize>) -> Option<JsonPath> {
+        if let Some(column) = index(text) {
+            return Some(JsonPath { column, path: Vec::new(), is_text: true, or: None, unit: None });
+        }
+        let (column, steps) = text.split_once(ARROW)?;
+        let is_text = text.rfind(ARROW).is_some_and(|last| text[last..].starts_with("->>"));
+        let path = steps.split(ARROW).map(|step| step.strip_prefix('>').unwrap_or(step).into());
         Some(JsonPath { column: index(column)?, path: path.collect(), is_text, or: None, unit: None })
     }
 
