@@ -21,7 +21,9 @@ pub(crate) struct Unacknowledged {
 
 impl Unacknowledged {
     pub(crate) fn of(relay: &Relay, snapshot: &Snapshot, origin: &str) -> Option<Self> {
-        snapshot.oldest.filter(|age| *age >= AGE_MIN)?;
+        if snapshot.oldest.is_none_or(|age| age < AGE_MIN) {
+            return None;
+        }
         let (read, ids) = relay.outstanding_ids(EVENTS_MAX)?;
         let ids = ids.into_iter().map(str::to_owned).collect();
         Some(Self { origin: origin.to_owned(), read: read.to_string(), ids })

@@ -32,7 +32,9 @@ impl EpochUnit {
     /// Formats a decimal number of this unit as RFC 3339. Returns `None` outside the years 1 to 9999.
     pub(crate) fn format(self, number: &str) -> Option<String> {
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        whole.parse::<i64>().ok()?;
+        if whole.parse::<i64>().is_err() {
+            return None;
+        }
         let millionths: i128 = format!("{whole}{fraction:0<6.6}").parse().ok()?;
         rfc3339_us(millionths.div_euclid(self.per_second.into()).try_into().ok()?)
     }

@@ -149,7 +149,10 @@ impl TaskQueue {
         other: impl FnMut(&mut WaitingRows) -> Option<Task>,
     ) -> Option<(TaskId, Arc<Task>)> {
         if let Some(running) = &mut self.running {
-            self.retry_at.take_if(|retry_at| *retry_at <= now)?;
+            if self.retry_at.is_none_or(|retry_at| retry_at > now) {
+                return None;
+            }
+            self.retry_at = None;
             self.last_id += 1;
             running.id = TaskId(self.last_id);
             return Some((running.id, Arc::clone(&running.task)));

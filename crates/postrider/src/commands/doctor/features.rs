@@ -80,7 +80,6 @@ pub(super) async fn check_broker(
     config: &Config,
     fix: String,
 ) -> Option<Finding> {
-    config.canary.every?;
     let queue = build::canary(config);
     let cannot_work = |cause, why| {
         Finding::broker(Code::Feature, Level::Error, format!("canary.every_s cannot work: {cause}"), why)

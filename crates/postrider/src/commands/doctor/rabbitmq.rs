@@ -154,7 +154,10 @@ async fn check_publisher(
             return vec![Finding::broker(Code::StepFailed, Level::Error, format!("failed to {outage}"), why)];
         }
     }
-    findings.extend(super::features::check_broker(endpoint, settings, config, permissions(endpoint)).await);
+    if config.canary.every.is_some() {
+        findings
+            .extend(super::features::check_broker(endpoint, settings, config, permissions(endpoint)).await);
+    }
     if let Some(publisher) = publisher {
         publisher.close(CLOSE_TIMEOUT).await;
     }

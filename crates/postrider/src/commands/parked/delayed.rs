@@ -28,7 +28,9 @@ struct Statistics {
 pub(super) async fn notice(config: &Config, settings: &Settings, queue: &str) -> Option<String> {
     for endpoint in &settings.endpoints {
         let Ok(series) = Box::pin(release_series(endpoint, settings)).await else { continue };
-        series.filter(|series| *series >= FIRST_RELEASE)?;
+        if series.is_none_or(|series| series < FIRST_RELEASE) {
+            return None;
+        }
         let statistics = timeout(TIMEOUT, statistics(config, endpoint, queue)).await;
         return describe(statistics.ok().flatten(), queue);
     }

@@ -75,7 +75,10 @@ impl WaitingRows {
         if self.loaded_rows > 2 * READ_ROWS || self.loaded_bytes > 2 * READ_BYTES {
             return None;
         }
-        self.next_due.take_if(|due| *due <= now)?;
+        if self.next_due.is_none_or(|due| due > now) {
+            return None;
+        }
+        self.next_due = None;
         Some(Task::ReadDue { after: self.last_due, rows: READ_ROWS, bytes: READ_BYTES })
     }
 
