@@ -13,7 +13,8 @@
 //!
 //! Disable the log target `lapin::returned_messages`, because lapin logs message bodies there.
 
-// Each folder imports only those above it, and the shared types in this one.
+// Each folder imports only those above it, and the shared types in this one. A type has all its methods in one folder,
+// and receives the other parts that it needs from `assembly`.
 //
 // | folder | contents |
 // | --- | --- |
@@ -21,7 +22,8 @@
 // | `database` | The drivers and their connections |
 // | `watchdog` | Loans, transactions and heartbeats |
 // | `handling` | Attempts, the policy, the scheduler and the stores |
-// | `broker` | The session, the subscription and parking |
+// | `broker` | The intake, its sessions and parking |
+mod assembly;
 mod broker;
 mod compat;
 pub(crate) mod database;
@@ -33,6 +35,7 @@ mod handle;
 mod handle_error;
 mod handling;
 mod outcome;
+mod stop;
 mod telemetry;
 #[cfg(test)]
 mod url_tests;
@@ -40,17 +43,10 @@ mod urls;
 mod watchdog;
 
 use std::marker::PhantomData;
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use tokio::select;
-use tokio::sync::RwLock;
-use tokio::sync::watch::Sender;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
 
 pub use broker::url::connect_broker;
 pub use compat::*;
@@ -68,28 +64,18 @@ pub use telemetry::status::{Health, NotReady, Status};
 pub use urls::Urls;
 
 use crate::inbox::Inbox;
+use assembly::{Builder, Loops};
 use broker::partitions::Partitions;
-use broker::session::{End, Inheritance, Session};
+use broker::queue::ConnectBroker;
 use database::driver::Driver;
 use database::driver::postgres::PostgresDriver;
-use database::fallbacks::Fallbacks;
 use errors::Panic;
-use handling::backoff::LONGEST_PAUSE;
-use handling::deferred::Dispatcher;
-use handling::liveness::Liveness;
 use handling::policy::Policy;
-use handling::reporter::Reporter;
 use handling::scheduler::Batches;
-use watchdog::connections::Connections;
+use stop::Stop;
 
 /// The timeout for a single request to the broker or the database.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long to wait for the broker when closing a connection that may be broken.
-const CLOSE_LIMIT: Duration = Duration::from_secs(2);
-
-/// The time after which the broker no longer counts the consumers that have just left.
-const DEPARTURE: Duration = Duration::from_secs(1);
 
 /// The cap on configured durations. A longer one could overflow an `Instant`.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -173,57 +159,6 @@ impl Settings {
     }
 }
 
-type ConnectBroker = Box<dyn Fn() -> BoxFuture<'static, Result<lapin::Connection, BoxError>> + Send + Sync>;
-
-/// State shared by all sessions and workers.
-pub(crate) struct Shared {
-    settings: Settings,
-    batches: Batches,
-    partitions: Option<Partitions>,
-    policy: Policy,
-    /// How often an attempt, a batch or a store could not use the database.
-    outages: AtomicU64,
-    reporter: Reporter,
-    fallbacks: Fallbacks,
-    /// Whether the database has been asked for deferred messages that this loop will not retry.
-    checked_stranded: AtomicBool,
-    inbox: Inbox,
-    connect_broker: ConnectBroker,
-    connections: Connections,
-    metrics: Arc<ConsumerMetrics>,
-    health: Health,
-    /// Whether the application has asked the consumer to stop.
-    stopping: Sender<bool>,
-    liveness: Liveness,
-    /// Every attempt holds this lock, exclusively if its message must run alone.
-    turn: Arc<RwLock<()>>,
-    /// Until when batches run one at a time, because one of them had a conflict.
-    turns_until: Mutex<Instant>,
-}
-
-impl Shared {
-    fn request_stop(&self) {
-        self.health.set_stopped();
-        self.stopping.send_replace(true);
-    }
-
-    fn is_stopping(&self) -> bool {
-        *self.stopping.borrow()
-    }
-
-    /// Completes when the application has asked the consumer to stop.
-    async fn stop_requested(&self) {
-        // This cannot fail, because the sender is part of `self`.
-        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
-    }
-
-    /// Completes `grace` after the request to stop, or after this call if that is later.
-    async fn stopped_for(&self, grace: Duration) {
-        self.stop_requested().await;
-        sleep(grace).await;
-    }
-}
-
 /// A queue consumer. Call [`run`](Self::run) to start it.
 ///
 /// ```
@@ -277,7 +212,7 @@ impl Shared {
 /// #     Ok(())
 /// # }
 /// ```
-pub struct Consumer<C, H>(Arc<Shared>, PhantomData<Arc<(C, H)>>);
+pub struct Consumer<C, H>(Box<Builder>, PhantomData<Arc<(C, H)>>);
 
 impl<C: Connect, H: Handle> Consumer<C, H> {
     /// Creates a consumer. Its metrics, labelled `consumer` and `queue`, are registered with the `metrics`
@@ -348,29 +283,7 @@ impl<C, H> Consumer<C, H> {
         connect_broker: ConnectBroker,
         driver: Box<dyn Driver>,
     ) -> Self {
-        let settings = settings.clamped();
-        let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
-        let health = Health::new(Arc::clone(&metrics));
-        let shared = Shared {
-            connections: Connections::new(driver, settings.workers, health.clone()),
-            connect_broker,
-            settings,
-            batches: Batches { size: 1, wait: Duration::ZERO },
-            partitions: None,
-            policy: Policy::Parking,
-            outages: AtomicU64::new(0),
-            reporter: Reporter::new(Arc::clone(&metrics)),
-            fallbacks: Fallbacks::default(),
-            checked_stranded: AtomicBool::new(false),
-            inbox,
-            health,
-            stopping: Sender::new(false),
-            metrics,
-            liveness: Liveness::default(),
-            turn: Arc::default(),
-            turns_until: Mutex::new(Instant::now()),
-        };
-        Self(Arc::new(shared), PhantomData)
+        Self(Box::new(Builder::new(settings, inbox, connect_broker, driver)), PhantomData)
     }
 
     /// Lets up to `size` messages share a transaction. A message waits at most `wait` for its batch to fill. Raise
@@ -380,7 +293,7 @@ impl<C, H> Consumer<C, H> {
     /// it succeeded. Redelivered messages are always handled singly.
     #[must_use]
     pub fn batches(mut self, size: usize, wait: Duration) -> Self {
-        self.unshared().batches = Batches { size: size.max(1), wait: wait.min(LONGEST) };
+        self.0.batches = Batches { size: size.max(1), wait: wait.min(LONGEST) };
         self
     }
 
@@ -395,7 +308,7 @@ impl<C, H> Consumer<C, H> {
     /// processes of a consumer need this option, because one without it would overtake the stored messages.
     #[must_use]
     pub fn retry_for(mut self, duration: Duration) -> Self {
-        self.unshared().policy = Policy::Deferring { retry_for: duration.min(LONGEST) };
+        self.0.decider.policy = Policy::Deferring { retry_for: duration.min(LONGEST) };
         self
     }
 
@@ -412,7 +325,7 @@ impl<C, H> Consumer<C, H> {
     #[must_use]
     pub fn partitions(mut self, count: u16) -> Self {
         assert!(count > 0, "partitions must be 1 or more: leave the option out for a plain queue");
-        self.unshared().partitions = Some(Partitions::new(count));
+        self.0.partitions = Some(Partitions::new(count));
         self
     }
 
@@ -423,7 +336,7 @@ impl<C, H> Consumer<C, H> {
     /// This does not limit a handler or its statements, as [`Settings::handle_limit`] does. Minimum: 5 s. Default: 30 s.
     #[must_use]
     pub fn database_timeout(mut self, timeout: Duration) -> Self {
-        self.unshared().connections.watchdog.deadline = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
+        self.0.connections.watchdog.deadline = timeout.clamp(SHORTEST_TIMEOUT, LONGEST);
         self
     }
 
@@ -435,12 +348,8 @@ impl<C, H> Consumer<C, H> {
         mut self,
         listener: impl Fn(&Event, Outcome, Duration) + Send + Sync + 'static,
     ) -> Self {
-        self.unshared().reporter.listener = Some(Box::new(listener));
+        self.0.decider.reporter.listener = Some(Box::new(listener));
         self
-    }
-
-    fn unshared(&mut self) -> &mut Shared {
-        Arc::get_mut(&mut self.0).expect("only `run` shares the state, and it takes the consumer")
     }
 
     /// Returns the consumer's counters.
@@ -464,123 +373,41 @@ impl<C, H> Consumer<C, H> {
     /// At once, if [`partitions`](Self::partitions) is set without [`retry_for`](Self::retry_for).
     pub async fn run(self, stop: impl Future<Output = ()>) {
         assert!(
-            self.0.partitions.is_none() || self.0.policy.defers(),
+            self.0.partitions.is_none() || self.0.decider.policy.defers(),
             "partitions requires retry_for, which keeps an aggregate in order when its partition moves"
         );
-        let _stop_on_drop = StopOnDrop(&self.0);
+        let shutdown = Shutdown { health: self.health(), stop: Stop::new() };
+        let Loops { connections, heartbeats, dispatcher, intake } = self.0.build(&shutdown.stop);
         let mut watchdog = JoinSet::new();
-        let shared = Arc::clone(&self.0);
-        watchdog
-            .spawn(async move { tokio::join!(shared.connections.watchdog.run(), shared.send_heartbeats()) });
+        watchdog.spawn(async move { tokio::join!(connections.watchdog.run(), heartbeats.run()) });
         let mut retries = JoinSet::new();
-        if self.0.policy.defers() {
-            retries.spawn(Dispatcher::new(Arc::clone(&self.0)).run());
+        if let Some(dispatcher) = dispatcher {
+            retries.spawn(dispatcher.run());
         }
         let stop = async {
             stop.await;
-            self.0.request_stop();
+            shutdown.begin();
         };
-        let consume = async {
-            Box::pin(self.consume()).await;
-            self.0.cancel_notes(|_| false).await;
-        };
-        tokio::join!(stop, consume, retries.join_all());
-    }
-
-    /// Runs one session after another, until the application asks to stop.
-    async fn consume(&self) {
-        let (shared, drain_limit) = (&self.0, self.0.settings.drain_limit);
-        let mut inheritance = Inheritance::new(shared);
-        let mut last_logged = String::new();
-        let mut outages = 0;
-        let mut has_resigned = false;
-        loop {
-            // After a resignation, the loop returns at once if the queue has no other consumer.
-            let Some((end, has_acknowledged)) = self.run_session(&mut inheritance, has_resigned).await else {
-                break;
-            };
-            has_resigned = matches!(end, End::Resigned(_));
-            if has_acknowledged {
-                outages = 0;
-                last_logged.clear();
-            }
-            let outage = match end {
-                End::Stopped => return,
-                End::Renewed => continue,
-                End::Resigned(outage) | End::Lost(outage) => outage,
-            };
-            shared.health.set_subscription(Some(&outage));
-            outages += 1;
-            let pause = match outage.reason {
-                _ if has_resigned => DEPARTURE,
-                NotReady::Database => Retry::default().delay(outages).min(LONGEST_PAUSE),
-                _ => Retry::default().delay(outages),
-            };
-            if last_logged != outage.detail {
-                last_logged = outage.detail;
-                tracing::warn!(
-                    queue = shared.settings.queue,
-                    "consumer interrupted, reconnecting: {last_logged}"
-                );
-            }
-            let wait = async {
-                // The database may be silent, and a queue without a consumer must not wait for it.
-                if !has_resigned {
-                    shared.cancel_notes(|id| inheritance.workers.has_returned(id)).await;
-                }
-                sleep(pause).await;
-            };
-            select! {
-                biased;
-                () = shared.stop_requested() => break,
-                () = wait => {}
-            }
-        }
-        let finish = async {
-            while !inheritance.workers.is_empty() {
-                inheritance.workers.next().await;
-            }
-        };
-        // Dropping the workers aborts those that are still running.
-        let _ = timeout(drain_limit, finish).await;
-    }
-
-    /// Returns why the session has ended and whether it has acknowledged anything, or `None` if a stop has kept it from
-    /// opening.
-    async fn run_session(&self, inheritance: &mut Inheritance, if_unattended: bool) -> Option<(End, bool)> {
-        let shared = &self.0;
-        let opened = select! {
-            biased;
-            () = shared.stop_requested() => return None,
-            opened = Box::pin(Session::open(Arc::clone(shared), inheritance, if_unattended)) => opened,
-        };
-        let mut session = match opened {
-            Ok(session) => session,
-            Err(outage) => return Some((End::Lost(outage), false)),
-        };
-        let end = session.run(pin!(shared.stop_requested())).await;
-        let close_limit = match &end {
-            End::Stopped => shared.settings.drain_limit,
-            End::Renewed => REQUEST_TIMEOUT,
-            End::Resigned(outage) | End::Lost(outage) => {
-                shared.health.set_subscription(Some(outage));
-                CLOSE_LIMIT
-            }
-        };
-        session.close(close_limit).await;
-        let has_acknowledged = session.acknowledged_anything();
-        if !matches!(end, End::Stopped) {
-            session.hand_down().await;
-        }
-        Some((end, has_acknowledged))
+        tokio::join!(stop, intake.run(), retries.join_all());
     }
 }
 
-/// Changes the status to stopped when the future of [`Consumer::run`] ends or is dropped.
-struct StopOnDrop<'a>(&'a Shared);
+/// Changes the status to stopped and tells the loops to end. It also does so when the future of [`Consumer::run`] is
+/// dropped.
+struct Shutdown {
+    health: Health,
+    stop: Stop,
+}
 
-impl Drop for StopOnDrop<'_> {
+impl Shutdown {
+    fn begin(&self) {
+        self.health.set_stopped();
+        self.stop.request();
+    }
+}
+
+impl Drop for Shutdown {
     fn drop(&mut self) {
-        self.0.request_stop();
+        self.begin();
     }
 }

@@ -1,10 +1,20 @@
 //! The connection to RabbitMQ, with its subscription and its acknowledgements.
+//!
+//! The [`intake`] runs one [`session`] after another, and opens each when [`readiness`] allows it. A session receives
+//! deliveries on its [`link`] and keeps them in its [`backlog`], which starts [`tasks`] as [`workers`] become free.
 
-pub(super) mod acknowledgements;
-pub(super) mod handover;
-pub(super) mod parking;
+mod acknowledgements;
+mod backlog;
+mod handover;
+mod idle_probe;
+pub(super) mod intake;
+mod link;
+mod parking;
 pub(super) mod partitions;
-pub(super) mod session;
-pub(super) mod subscription;
+pub(super) mod queue;
+pub(super) mod readiness;
+mod session;
+mod subscription;
+mod tasks;
 pub(super) mod url;
-pub(super) mod workers;
+mod workers;

@@ -11,6 +11,9 @@ use crate::consumer::watchdog::judge::{Peers, is_overdue, must_resign};
 /// The pause before the consumers are counted is random, so that loops with the same outage leave one after another.
 const SPREAD: Duration = Duration::from_secs(2);
 
+/// The status of a loop that has given up its subscription.
+pub(crate) const LEFT: &str = "the queue is left to other consumers";
+
 #[derive(Debug)]
 pub(crate) struct Handover {
     deadline: Duration,

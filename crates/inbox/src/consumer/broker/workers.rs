@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::{Id, JoinError, JoinSet};
 
@@ -10,6 +11,9 @@ use crate::consumer::handling::batch::BatchEnd;
 use crate::consumer::handling::job::Job;
 use crate::consumer::handling::scheduler::{Delivery, Key};
 use crate::consumer::telemetry::counters::ConsumerMetrics;
+
+/// After this time, a running attempt is assumed to have got past the problem of the previous one.
+pub(crate) const SLOW_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// The result of a worker task.
 pub(crate) enum TaskResult {

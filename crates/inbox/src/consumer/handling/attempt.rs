@@ -4,15 +4,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tracing::{Instrument as _, Span};
 
-use super::claim::{Claim, Claimed};
+use super::claim::{Claim, Claimed, Claims};
+use super::gate::{Gate, Turn};
 use super::job::Job;
+use super::liveness::Liveness;
 use super::result::StepResult;
-use crate::consumer::Shared;
+use crate::consumer::Settings;
 use crate::consumer::errors::{
     BoxError, MAX_SOURCES, Panic, Summary, Unanswered, chain, describe, is_bad_argument, is_conflict,
     is_invalid, is_timeout, sqlstate,
@@ -20,16 +21,11 @@ use crate::consumer::errors::{
 use crate::consumer::event::Event;
 use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
-use crate::consumer::watchdog::connections::LOCK_WAIT;
+use crate::consumer::telemetry::counters::ConsumerMetrics;
+use crate::consumer::watchdog::connections::{Connections, LOCK_WAIT};
 use crate::consumer::watchdog::loan::Loan;
 use crate::consumer::watchdog::transaction::{State, Transaction};
-use crate::inbox::Verdict;
-
-/// The permission to run a handler, either beside others or alone.
-pub(crate) struct Turn {
-    _shared: Option<OwnedRwLockReadGuard<()>>,
-    _exclusive: Option<OwnedRwLockWriteGuard<()>>,
-}
+use crate::inbox::{Inbox, Verdict};
 
 /// Why a handler was cancelled.
 #[derive(Debug, thiserror::Error)]
@@ -57,14 +53,35 @@ enum Ended {
     With(StepResult),
 }
 
-impl Shared {
-    /// Waits until other handlers allow an attempt. Waiting for an exclusive turn keeps them from starting.
-    pub(crate) async fn turn(&self, exclusive: bool) -> Turn {
-        let lock = Arc::clone(&self.turn);
-        if exclusive {
-            Turn { _shared: None, _exclusive: Some(lock.write_owned().await) }
-        } else {
-            Turn { _shared: Some(lock.read_owned().await), _exclusive: None }
+/// Makes the attempts at deliveries and at deferred messages.
+pub(crate) struct Attempts {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connections: Arc<Connections>,
+    claims: Arc<Claims>,
+    liveness: Arc<Liveness>,
+    gate: Gate,
+    metrics: Arc<ConsumerMetrics>,
+}
+
+impl Attempts {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        connections: &Arc<Connections>,
+        claims: &Arc<Claims>,
+        liveness: &Arc<Liveness>,
+        gate: &Gate,
+        metrics: &Arc<ConsumerMetrics>,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            connections: Arc::clone(connections),
+            claims: Arc::clone(claims),
+            liveness: Arc::clone(liveness),
+            gate: gate.clone(),
+            metrics: Arc::clone(metrics),
         }
     }
 
@@ -75,7 +92,7 @@ impl Shared {
         }
         // The turn comes first, because its holder may need the last connection of a pool.
         if turn.is_none() {
-            *turn = Some(self.turn(job.history.alone).await);
+            *turn = Some(self.gate.turn(job.history.alone).await);
         }
         let mut loan = match self.connections.borrow().await {
             Ok(loan) => loan,
@@ -105,11 +122,11 @@ impl Shared {
 
     /// Makes an attempt at a message from the broker. For a redelivery, the attempt counts even if the process dies.
     async fn attempt_delivery(&self, job: &Job, loan: &mut Loan<'_>) -> StepResult {
-        let claim = self.claim_for(&job.event);
+        let claim = self.claims.for_delivery(&job.event);
         if job.event.redelivered {
             // Deferred messages are retried beside the only worker.
             let alone = job.history.alone || (self.settings.workers == 1 && !claim.in_order);
-            match self.note_start(loan, &claim, alone).await {
+            match self.liveness.note_start(loan, &claim, alone).await {
                 // The claim reports an unusable id.
                 Err(error) if is_bad_argument(&*error) => {}
                 Ok(None) => {}
@@ -125,14 +142,12 @@ impl Shared {
             | StepResult::Early
             | StepResult::Invalid(_)
             | StepResult::Contended => {
-                if let Err(error) = self.cancel_note(loan, claim.id).await {
+                if let Err(error) = self.liveness.cancel_note(loan, claim.id).await {
                     return StepResult::unavailable(&error);
                 }
             }
             // The row of a completed id has no note.
-            StepResult::Settled(_) | StepResult::Mismatch => {
-                self.liveness.noted().remove(claim.id);
-            }
+            StepResult::Settled(_) | StepResult::Mismatch => self.liveness.forget(claim.id),
             _ => {}
         }
         result
@@ -154,11 +169,10 @@ impl Shared {
     }
 
     async fn claim_and_handle(&self, job: &Job, claim: &Claim<'_>, loan: &mut Loan<'_>) -> Ended {
-        let (mut transaction, claimed) = match self.begin_claim(loan, claim, false).await {
+        let (mut transaction, claimed) = match self.claims.begin(loan, claim, false).await {
             Ok(begun) => begun,
             Err(error) => return Ended::Unclaimed(error),
         };
-        self.health.note_claim(job.history.is_retry);
         if let Some(result) = without_handler(claimed) {
             transaction.abort().await;
             return Ended::With(result);
@@ -184,7 +198,8 @@ impl Shared {
             StepResult::Conflict(describe(&**error))
         } else if !is_timeout(&**error) {
             StepResult::unavailable(error)
-        } else if !self.connections.watchdog.has_abandoned() && self.try_claim(loan, LOCK_WAIT).await.is_ok()
+        } else if !self.connections.watchdog.has_abandoned()
+            && self.claims.try_claim(loan, LOCK_WAIT).await.is_ok()
         {
             StepResult::Contended
         } else {

@@ -4,20 +4,23 @@
 //! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
 //! messages that it has reached are handled singly.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::attempt::after_handler;
-use super::claim::{Claimed, claim_next, declare_claims};
+use super::attempt::{Attempts, after_handler};
+use super::claim::{Claimed, Claims, claim_next};
+use super::decider::Decider;
+use super::gate::Gate;
 use super::result::StepResult;
-use super::runner::Runner;
 use super::scheduler::Delivery;
+use crate::consumer::Settings;
 use crate::consumer::errors::{BoxError, describe, is_conflict, is_invalid, sqlstate};
 use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
+use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
 use crate::consumer::watchdog::transaction::State;
 use crate::inbox::Verdict;
@@ -38,30 +41,65 @@ pub(crate) enum BatchEnd {
     Outage,
 }
 
-impl Runner {
-    pub(crate) async fn work_on_batch(self, batch: &mut [Delivery]) -> BatchEnd {
+/// Makes the attempts at batches.
+pub(crate) struct Batcher {
+    settings: Arc<Settings>,
+    connections: Arc<Connections>,
+    claims: Arc<Claims>,
+    gate: Gate,
+    attempts: Arc<Attempts>,
+    decider: Arc<Decider>,
+    /// Until when batches run one at a time, because one of them had a conflict.
+    turns_until: Mutex<Instant>,
+}
+
+impl Batcher {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        connections: &Arc<Connections>,
+        claims: &Arc<Claims>,
+        gate: &Gate,
+        attempts: &Arc<Attempts>,
+        decider: &Arc<Decider>,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            connections: Arc::clone(connections),
+            claims: Arc::clone(claims),
+            gate: gate.clone(),
+            attempts: Arc::clone(attempts),
+            decider: Arc::clone(decider),
+            turns_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(crate) async fn work_on(&self, batch: &mut [Delivery], draining: &AtomicBool) -> BatchEnd {
         batch[0].batchable = false;
         let mut outcomes = Vec::new();
-        let Err(error) = self.try_batch(batch, &mut outcomes).await else {
+        let Err(error) = self.try_batch(batch, draining, &mut outcomes).await else {
             return BatchEnd::Committed(outcomes.len());
         };
         tracing::warn!("a batch failed, so its messages are handled singly: {}", describe(&*error));
         if is_conflict(&*error) {
             self.take_turns();
         } else if outcomes.is_empty() && !is_invalid(&*error) {
-            self.shared.outages.fetch_add(1, Ordering::Relaxed);
+            self.decider.note_outage();
             return BatchEnd::Outage;
         }
         BatchEnd::Committed(0)
     }
 
     /// On success, leaves the outcomes of the committed messages in `outcomes`.
-    async fn try_batch(&self, batch: &mut [Delivery], outcomes: &mut Vec<Outcome>) -> Result<(), BoxError> {
-        let shared = &self.shared;
-        let _turn = shared.turn(false).await;
-        let mut loan = shared.connections.borrow().await?;
+    async fn try_batch(
+        &self,
+        batch: &mut [Delivery],
+        draining: &AtomicBool,
+        outcomes: &mut Vec<Outcome>,
+    ) -> Result<(), BoxError> {
+        let _turn = self.gate.turn(false).await;
+        let mut loan = self.connections.borrow().await?;
         let started = Instant::now();
-        let failure = self.attempt_batch(batch, &mut loan, outcomes).await?;
+        let failure = self.attempt_batch(batch, draining, &mut loan, outcomes).await?;
         let share = started.elapsed() / u32::try_from(outcomes.len().max(1)).unwrap_or(u32::MAX);
         if let Some((error, state)) = failure {
             if loan.is_aborted() {
@@ -78,12 +116,12 @@ impl Runner {
             // The step is performed in the message's own turn. It would otherwise overtake the earlier messages of its
             // aggregate, which were rolled back with it.
             batch[index].job.duration = share;
-            shared.decide(&mut batch[index].job, &result);
+            self.decider.decide(&mut batch[index].job, &result);
             outcomes.clear();
         }
         for (delivery, outcome) in batch.iter_mut().zip(outcomes) {
             delivery.job.duration = share;
-            shared.decide(&mut delivery.job, &StepResult::Settled(*outcome));
+            self.decider.decide(&mut delivery.job, &StepResult::Settled(*outcome));
         }
         Ok(())
     }
@@ -93,19 +131,17 @@ impl Runner {
     async fn attempt_batch(
         &self,
         batch: &mut [Delivery],
+        draining: &AtomicBool,
         loan: &mut Loan<'_>,
         outcomes: &mut Vec<Outcome>,
     ) -> Result<Option<(HandleError, State)>, BoxError> {
-        let (shared, limit) = (&self.shared, self.shared.settings.handle_limit);
+        let limit = self.settings.handle_limit;
         let started = Instant::now();
-        let take_turn = started < *shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let take_turn = started < *self.turns_until.lock().unwrap_or_else(PoisonError::into_inner);
         let events: Vec<_> = batch.iter().map(|delivery| Arc::clone(&delivery.job.event)).collect();
-        let claims: Vec<_> = events.iter().map(|event| shared.claim_for(event)).collect();
-        let (mut transaction, mut claimed) = shared.begin_claim(loan, &claims[0], take_turn).await?;
-        shared.health.note_claim(false);
-        if let Err(error) =
-            timeout(limit, declare_claims(&shared.inbox, &mut transaction, &claims[1..])).await?
-        {
+        let claims: Vec<_> = events.iter().map(|event| self.claims.for_delivery(event)).collect();
+        let (mut transaction, mut claimed) = self.claims.begin(loan, &claims[0], take_turn).await?;
+        if let Err(error) = timeout(limit, self.claims.declare(&mut transaction, &claims[1..])).await? {
             // Any of the messages may have an id that the database cannot store.
             for delivery in batch {
                 delivery.batchable = false;
@@ -114,7 +150,7 @@ impl Runner {
         }
         for (index, delivery) in batch.iter_mut().enumerate() {
             let event = &delivery.job.event;
-            if self.draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
+            if draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
                 if index == 0 {
                     transaction.abort().await;
                     return Ok(None);
@@ -123,7 +159,7 @@ impl Runner {
             }
             if index > 0 {
                 delivery.batchable = false;
-                claimed = match timeout(shared.claim_wait(), claim_next(&mut transaction)).await? {
+                claimed = match timeout(self.claims.claim_wait(), claim_next(&mut transaction)).await? {
                     Ok(next) => next,
                     Err(error) if is_guard_error(&*error) => {
                         let state = timeout(limit, transaction.roll_back_guarded()).await?;
@@ -133,7 +169,7 @@ impl Runner {
                 };
             }
             let Claimed::Verdict(verdict) = claimed else {
-                shared.decide(&mut delivery.job, &StepResult::Behind);
+                self.decider.decide(&mut delivery.job, &StepResult::Behind);
                 break;
             };
             outcomes.push(match verdict {
@@ -143,7 +179,7 @@ impl Runner {
                 Verdict::Early | Verdict::Mismatch => break,
             });
             if verdict == Verdict::Process
-                && let Err(error) = shared.call_handler(event, &mut transaction).await?
+                && let Err(error) = self.attempts.call_handler(event, &mut transaction).await?
             {
                 return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
             }
@@ -158,7 +194,7 @@ impl Runner {
     }
 
     fn take_turns(&self) {
-        *self.shared.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
+        *self.turns_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now() + TURNS;
     }
 }
 

@@ -1,13 +1,16 @@
 //! The consumer's claims. With `retry_for`, they also ask whether the aggregate has deferred messages.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
 use super::job::Taken;
-use crate::consumer::Shared;
+use crate::consumer::Settings;
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
+use crate::consumer::telemetry::status::Health;
+use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
 use crate::consumer::watchdog::transaction::Transaction;
 use crate::error::Error;
@@ -44,7 +47,33 @@ impl Claimed {
     }
 }
 
-impl Shared {
+/// Claims messages in a consumer's inbox.
+pub(crate) struct Claims {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connections: Arc<Connections>,
+    health: Health,
+    /// Whether a message must stay behind the deferred messages of its aggregate.
+    in_order: bool,
+}
+
+impl Claims {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        connections: &Arc<Connections>,
+        health: &Health,
+        in_order: bool,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            connections: Arc::clone(connections),
+            health: health.clone(),
+            in_order,
+        }
+    }
+
     /// Checks that claims work, by claiming a dummy id and rolling back. The id is random, so that a process frozen
     /// during the check blocks no other.
     pub(crate) async fn check_database(&self) -> Result<(), BoxError> {
@@ -54,7 +83,7 @@ impl Shared {
     /// Like [`Self::check_database`], with a given connection and limit.
     pub(crate) async fn try_claim(&self, loan: &mut Loan<'_>, lock_wait: Duration) -> Result<(), BoxError> {
         let id = format!("postrider-inbox: no message {:016x}", fastrand::u64(..));
-        let claim = Claim { id: &id, in_order: self.policy.defers(), ..Claim::default() };
+        let claim = Claim { id: &id, in_order: self.in_order, ..Claim::default() };
         let mut transaction = loan.begin_guarded(lock_wait).await?;
         match claim.make(&self.inbox, &mut transaction).await {
             Ok(_) => transaction.roll_back().await,
@@ -67,10 +96,10 @@ impl Shared {
         self.connections.claim_wait().min(self.settings.handle_limit)
     }
 
-    /// Begins a transaction and claims a message in it.
+    /// Begins a transaction and claims a message in it. A successful claim clears an outage from the status.
     ///
     /// With `take_turn`, it first waits for the consumer's other transactions that were begun so, in any process.
-    pub(crate) async fn begin_claim<'a>(
+    pub(crate) async fn begin<'a>(
         &self,
         loan: &'a mut Loan<'_>,
         claim: &Claim<'_>,
@@ -86,14 +115,17 @@ impl Shared {
             }
         }
         match claim.make(&self.inbox, &mut transaction).await {
-            Ok(claimed) => Ok((transaction, claimed)),
+            Ok(claimed) => {
+                self.health.note_claim(claim.taken.is_some());
+                Ok((transaction, claimed))
+            }
             Err(error) => Err(transaction.fail(error).await),
         }
     }
 
     /// Returns the claim for a message that the broker has delivered.
-    pub(crate) fn claim_for<'a>(&self, event: &'a Event) -> Claim<'a> {
-        let (in_order, aggregate) = (self.policy.defers(), event.aggregate());
+    pub(crate) fn for_delivery<'a>(&self, event: &'a Event) -> Claim<'a> {
+        let (in_order, aggregate) = (self.in_order, event.aggregate());
         let seq = event.aggregate_seq.filter(|_| self.settings.check_sequence && aggregate.is_some());
         let aggregate = match seq {
             Some(_) => aggregate,
@@ -101,6 +133,36 @@ impl Shared {
             None => aggregate.filter(|_| in_order).map(|name| name.replace('\0', "\u{FFFD}")),
         };
         Claim { id: &event.message_id, source: "", body: &event.body, aggregate, seq, in_order, taken: None }
+    }
+
+    /// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
+    pub(crate) async fn declare(
+        &self,
+        transaction: &mut Transaction<'_>,
+        claims: &[Claim<'_>],
+    ) -> Result<(), BoxError> {
+        let function =
+            if claims.iter().any(|it| it.in_order) { "inbox_claim_in_order" } else { "inbox_claim" };
+        let call = format!(
+            "declare postrider_claims no scroll cursor for
+            select postrider.{function}($1, id, source, null, aggregate, seq, $2, hash)
+            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)"
+        );
+        let (ids, sources): (Vec<_>, Vec<_>) = claims.iter().map(|it| (it.id, it.source)).unzip();
+        let (aggregates, seqs): (Vec<_>, Vec<_>) =
+            claims.iter().map(|it| (it.aggregate.as_deref(), it.seq)).unzip();
+        let hashes: Vec<_> = claims.iter().map(|it| content_sha256(it.body).to_vec()).collect();
+        let parameters: &Parameters<'_> = &[
+            (&self.inbox.consumer(), Type::TEXT),
+            (&self.inbox.start_at_one, Type::BOOL),
+            (&ids, Type::TEXT_ARRAY),
+            (&sources, Type::TEXT_ARRAY),
+            (&aggregates, Type::TEXT_ARRAY),
+            (&seqs, Type::INT8_ARRAY),
+            (&hashes, Type::BYTEA_ARRAY),
+        ];
+        transaction.query(&call, parameters).await?;
+        Ok(())
     }
 }
 
@@ -141,36 +203,7 @@ impl<'a> Claim<'a> {
     }
 }
 
-/// Prepares the claims of a batch. Each is made only when it is fetched from the cursor `postrider_claims`.
-pub(crate) async fn declare_claims(
-    inbox: &Inbox,
-    transaction: &mut Transaction<'_>,
-    claims: &[Claim<'_>],
-) -> Result<(), BoxError> {
-    let function = if claims.iter().any(|it| it.in_order) { "inbox_claim_in_order" } else { "inbox_claim" };
-    let call = format!(
-        "declare postrider_claims no scroll cursor for
-        select postrider.{function}($1, id, source, null, aggregate, seq, $2, hash)
-        from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)"
-    );
-    let (ids, sources): (Vec<_>, Vec<_>) = claims.iter().map(|it| (it.id, it.source)).unzip();
-    let (aggregates, seqs): (Vec<_>, Vec<_>) =
-        claims.iter().map(|it| (it.aggregate.as_deref(), it.seq)).unzip();
-    let hashes: Vec<_> = claims.iter().map(|it| content_sha256(it.body).to_vec()).collect();
-    let parameters: &Parameters<'_> = &[
-        (&inbox.consumer(), Type::TEXT),
-        (&inbox.start_at_one, Type::BOOL),
-        (&ids, Type::TEXT_ARRAY),
-        (&sources, Type::TEXT_ARRAY),
-        (&aggregates, Type::TEXT_ARRAY),
-        (&seqs, Type::INT8_ARRAY),
-        (&hashes, Type::BYTEA_ARRAY),
-    ];
-    transaction.query(&call, parameters).await?;
-    Ok(())
-}
-
-/// Makes the next claim that [`declare_claims`] prepared. Like the guard, its cursor exists only in the
+/// Makes the next claim that [`Claims::declare`] prepared. Like the guard, its cursor exists only in the
 /// consumer's transaction, so the claim fails if a handler has ended that.
 pub(crate) async fn claim_next(transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
     Ok(Claimed::parse(&transaction.execute("fetch postrider_claims").await?.unwrap_or_default())?)

@@ -1,12 +1,18 @@
 //! Deferred messages, which the option `retry_for` turns on. The rules are in `sql/inbox_deferred.sql`.
 //!
 //! A delivery that is not handled is stored in the database and then acknowledged ([`store`]). A task that needs no
-//! broker takes the stored messages when they are due ([`dispatcher`]), and starts an attempt at each ([`retry`]).
+//! broker ([`dispatcher`]) takes the stored messages when they are due ([`take`]), and starts an attempt at each
+//! ([`retry`]).
 
 mod dispatcher;
 mod properties;
 mod retry;
 mod startup;
 mod store;
+mod take;
 
 pub(crate) use dispatcher::Dispatcher;
+pub(crate) use retry::Retries;
+pub(crate) use startup::Startup;
+pub(crate) use store::Deferrals;
+pub(crate) use take::Taker;

@@ -1,22 +1,48 @@
 //! Asks the handler what to do when the predecessors of early messages have not arrived in time.
 
+use std::sync::Arc;
+
 use tokio::time::{Instant, timeout};
 use tokio_postgres::types::Type;
 
+use super::decider::Decider;
 use super::result::StepResult;
-use super::runner::Runner;
 use super::scheduler::Delivery;
+use crate::consumer::Settings;
 use crate::consumer::errors::{BoxError, Panic, describe};
 use crate::consumer::handle::{Gap, GapAnswer};
-use crate::inbox::Parameters;
+use crate::consumer::watchdog::connections::Connections;
+use crate::inbox::{Inbox, Parameters};
 
-impl Runner {
+/// Resolves the gaps in the sequence numbers of aggregates.
+pub(crate) struct Gaps {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connections: Arc<Connections>,
+    decider: Arc<Decider>,
+}
+
+impl Gaps {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        connections: &Arc<Connections>,
+        decider: &Arc<Decider>,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            connections: Arc::clone(connections),
+            decider: Arc::clone(decider),
+        }
+    }
+
     /// Asks the handler about a gap, then marks the waiting messages for parking or skips the gap.
-    pub(crate) async fn close_gap(self, mut deliveries: Vec<Delivery>) -> Vec<Delivery> {
+    pub(crate) async fn close(&self, mut deliveries: Vec<Delivery>) -> Vec<Delivery> {
         let now = Instant::now();
         if let Err(outage) = self.ask_about_gap(&mut deliveries).await {
             tracing::warn!("the sequence gap remains: {}", describe(&*outage));
-            let later = now + self.shared.settings.retry.max;
+            let later = now + self.settings.retry.max;
             for delivery in &mut deliveries {
                 delivery.job.due = later;
             }
@@ -30,26 +56,23 @@ impl Runner {
         let aggregate =
             deliveries.first().and_then(|delivery| delivery.job.event.aggregate()).unwrap_or_default();
         let gap = Gap { aggregate, waiting };
-        let asked = Panic::catch("the gap handler", async { self.shared.connections.driver.gap(&gap).await });
-        let answer = timeout(self.shared.settings.handle_limit, asked).await?;
+        let asked = Panic::catch("the gap handler", async { self.connections.driver.gap(&gap).await });
+        let answer = timeout(self.settings.handle_limit, asked).await?;
         match answer? {
             GapAnswer::Park => {
                 let error = format!("messages of {} before it are missing", gap.aggregate);
                 for delivery in &mut *deliveries {
-                    self.shared.decide(&mut delivery.job, &StepResult::Gap(error.clone()));
+                    self.decider.decide(&mut delivery.job, &StepResult::Gap(error.clone()));
                 }
             }
             GapAnswer::Resynchronise => {
                 let first = gap.waiting.first().copied().unwrap_or(1);
                 let parameters: &Parameters<'_> = &[
-                    (&self.shared.inbox.consumer(), Type::TEXT),
+                    (&self.inbox.consumer(), Type::TEXT),
                     (&gap.aggregate, Type::TEXT),
                     (&first, Type::INT8),
                 ];
-                self.shared
-                    .connections
-                    .call("select postrider.inbox_resynchronise($1, $2, $3)", parameters)
-                    .await?;
+                self.connections.call("select postrider.inbox_resynchronise($1, $2, $3)", parameters).await?;
             }
         }
         let now = Instant::now();

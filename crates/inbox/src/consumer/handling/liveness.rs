@@ -1,36 +1,59 @@
 //! Deals with processes that crash or freeze while a handler runs. The rules are in `sql/inbox.sql`.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::select;
 use tokio_postgres::types::{ToSql, Type};
 
+use super::baseline::set_baseline;
 use super::claim::Claim;
 use super::result::StepResult;
-use crate::consumer::Shared;
+use crate::consumer::Settings;
+use crate::consumer::database::fallbacks::Fallbacks;
 use crate::consumer::errors::{BoxError, Crowded, Unanswered, describe};
-use crate::consumer::telemetry::status::Problem;
+use crate::consumer::stop::Stop;
+use crate::consumer::telemetry::status::{Health, Problem};
+use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
-use crate::inbox::{Failed, Parameters};
+use crate::inbox::{Failed, Inbox, Parameters};
 
 /// How long a shutdown may be delayed in order to record that a handler has not crashed.
 pub(crate) const CANCEL_LIMIT: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
+/// Notes the start of attempts in the inbox, so that a crash counts as a failure.
 pub(crate) struct Liveness {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connections: Arc<Connections>,
+    fallbacks: Arc<Fallbacks>,
+    health: Health,
+    stop: Stop,
     /// The ids for which the inbox has a note that this consumer has started an attempt.
     noted: Mutex<HashSet<String>>,
 }
 
 impl Liveness {
-    pub(crate) fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        connections: &Arc<Connections>,
+        fallbacks: &Arc<Fallbacks>,
+        health: &Health,
+        stop: &Stop,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            connections: Arc::clone(connections),
+            fallbacks: Arc::clone(fallbacks),
+            health: health.clone(),
+            stop: stop.clone(),
+            noted: Mutex::default(),
+        }
     }
-}
 
-impl Shared {
     /// Makes the attempt count even if the process dies. Returns a result if the handler must not run.
     pub(crate) async fn note_start(
         &self,
@@ -39,10 +62,10 @@ impl Shared {
         alone: bool,
     ) -> Result<Option<StepResult>, BoxError> {
         let id = claim.id;
-        if self.liveness.noted().contains(id) {
+        if self.noted().contains(id) {
             return Ok(None);
         }
-        self.set_baseline(loan, claim).await?;
+        set_baseline(&self.inbox, loan, claim).await?;
         let limit = i32::try_from(self.settings.attempts.max(1)).unwrap_or(i32::MAX);
         let (call, third): (_, (&(dyn ToSql + Sync), _)) = if claim.in_order {
             ("select * from postrider.inbox_start_in_order($1, $2, $3, $4)", (&claim.aggregate, Type::TEXT))
@@ -64,16 +87,21 @@ impl Shared {
                 Some(StepResult::Crashed(row.try_get("last_error")?, counted))
             }
             _ => {
-                self.liveness.noted().insert(id.to_owned());
+                self.noted().insert(id.to_owned());
                 None
             }
         })
     }
 
+    /// Records that the inbox no longer has a note for this id.
+    pub(crate) fn forget(&self, id: &str) {
+        self.noted().remove(id);
+    }
+
     pub(crate) async fn cancel_note(&self, loan: &mut Loan<'_>, id: &str) -> Result<(), BoxError> {
-        if self.liveness.noted().contains(id) {
+        if self.noted().contains(id) {
             self.cancel_attempt(loan, id).await?;
-            self.liveness.noted().remove(id);
+            self.forget(id);
         }
         Ok(())
     }
@@ -101,7 +129,7 @@ impl Shared {
 
     /// Keeps the attempts that a session has left unfinished from being counted as crashes.
     pub(crate) async fn cancel_notes(&self, is_running: impl Fn(&str) -> bool) {
-        let ids: Vec<_> = self.liveness.noted().iter().filter(|id| !is_running(id)).cloned().collect();
+        let ids: Vec<_> = self.noted().iter().filter(|id| !is_running(id)).cloned().collect();
         if ids.is_empty() {
             return;
         }
@@ -114,10 +142,14 @@ impl Shared {
         };
         let result = select! {
             result = cancel => result,
-            () = self.stopped_for(CANCEL_LIMIT) => Err(Unanswered(CANCEL_LIMIT).into()),
+            () = self.stop.requested_for(CANCEL_LIMIT) => Err(Unanswered(CANCEL_LIMIT).into()),
         };
         if let Err(error) = result {
             tracing::warn!("an interrupted handler may count as an attempt: {}", describe(&*error));
         }
+    }
+
+    fn noted(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.noted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

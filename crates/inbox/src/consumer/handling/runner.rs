@@ -1,19 +1,24 @@
 //! Performs the steps that the policy chooses for a delivery.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 
+use super::attempt::Attempts;
+use super::batch::{BatchEnd, Batcher};
+use super::decider::Decider;
+use super::gap::Gaps;
 use super::job::Job;
 use super::rejection::Rejection;
 use super::result::StepResult;
+use super::scheduler::Delivery;
 use super::step::Action;
-use super::store::unsaved;
+use super::store::{Store, unsaved};
+use crate::consumer::Settings;
 use crate::consumer::errors::{BoxError, describe};
 use crate::consumer::event::Event;
-use crate::consumer::{Settings, Shared};
+use crate::inbox::Inbox;
 
 /// Publishes a message to the parking queue.
 pub(crate) trait Park: Send + Sync {
@@ -26,55 +31,72 @@ pub(crate) trait Park: Send + Sync {
     ) -> BoxFuture<'a, Result<(), BoxError>>;
 }
 
-/// The context of one worker task.
+/// Does the work of the broker's worker tasks: a single delivery, a batch or a gap.
 pub(crate) struct Runner {
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) parking: Arc<dyn Park>,
-    /// Set when the session is ending, so that a batch starts no further handler.
-    pub(crate) draining: Arc<AtomicBool>,
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    attempts: Arc<Attempts>,
+    store: Arc<Store>,
+    decider: Arc<Decider>,
+    batcher: Batcher,
+    gaps: Gaps,
 }
 
 impl Runner {
-    /// Performs the job's steps until it is done or has to pause.
-    pub(crate) async fn advance(&self, job: &mut Job) {
-        let shared = &self.shared;
-        if job.needs_attempt() {
-            let result = shared.attempt(job, &mut None).await;
-            shared.decide(job, &result);
-        }
-        if let Action::Store(_) = job.step.action {
-            let result = shared.save(job).await;
-            shared.decide(job, &result);
-        }
-        if let Action::Park(rejection) = &job.step.action {
-            let result = self.park(&job.event, rejection).await;
-            shared.decide(job, &result);
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        attempts: &Arc<Attempts>,
+        store: &Arc<Store>,
+        decider: &Arc<Decider>,
+        batcher: Batcher,
+        gaps: Gaps,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            attempts: Arc::clone(attempts),
+            store: Arc::clone(store),
+            decider: Arc::clone(decider),
+            batcher,
+            gaps,
         }
     }
 
-    async fn park(&self, event: &Event, rejection: &Rejection) -> StepResult {
-        let shared = &self.shared;
-        if let Err(error) = shared.ensure_baseline(event, rejection).await {
+    /// Performs the job's steps until it is done or has to pause.
+    pub(crate) async fn advance(&self, job: &mut Job, parking: &dyn Park) {
+        if job.needs_attempt() {
+            let result = self.attempts.attempt(job, &mut None).await;
+            self.decider.decide(job, &result);
+        }
+        if let Action::Store(_) = job.step.action {
+            let result = self.store.save(job).await;
+            self.decider.decide(job, &result);
+        }
+        if let Action::Park(rejection) = &job.step.action {
+            let result = self.park(parking, &job.event, rejection).await;
+            self.decider.decide(job, &result);
+        }
+    }
+
+    /// Handles the deliveries in one transaction. Once `draining` is set, it starts no further handler.
+    pub(crate) async fn work_on_batch(&self, batch: &mut [Delivery], draining: &AtomicBool) -> BatchEnd {
+        self.batcher.work_on(batch, draining).await
+    }
+
+    /// Decides about deliveries whose predecessors have not arrived in time, and returns them.
+    pub(crate) async fn close_gap(&self, deliveries: Vec<Delivery>) -> Vec<Delivery> {
+        self.gaps.close(deliveries).await
+    }
+
+    async fn park(&self, parking: &dyn Park, event: &Event, rejection: &Rejection) -> StepResult {
+        if let Err(error) = self.store.ensure_baseline(event, rejection).await {
             return unsaved(&error);
         }
-        let consumer = shared.inbox.consumer();
-        match self.parking.park(&shared.settings, consumer, event, rejection).await {
+        let consumer = self.inbox.consumer();
+        match parking.park(&self.settings, consumer, event, rejection).await {
             Ok(()) => StepResult::Parked,
             Err(error) => StepResult::Unparkable(describe(&*error)),
         }
-    }
-}
-
-impl Shared {
-    /// Asks the policy for the job's next step, and reports the result.
-    pub(crate) fn decide(&self, job: &mut Job, result: &StepResult) {
-        if let StepResult::Outage(_) = result {
-            self.outages.fetch_add(1, Ordering::Relaxed);
-        }
-        let outages = self.outages.load(Ordering::Relaxed);
-        let step = self.policy.next(&self.settings, &job.step, &mut job.history, result, outages);
-        job.due = Instant::now() + step.pause.jittered();
-        let last = std::mem::replace(&mut job.step, step);
-        self.reporter.report(job, &last.action, result);
     }
 }

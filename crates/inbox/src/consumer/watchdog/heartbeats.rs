@@ -4,17 +4,19 @@
 //! that the application has assumed, because that can neither see nor end its login's sessions.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::sleep;
 use tokio_postgres::types::Type;
 
+use super::connections::Connections;
 use super::judge::Seen;
 use super::loan::Loan;
 use super::patrol::{Question, TICK};
 use super::watch::Purpose;
-use crate::consumer::Shared;
+use crate::consumer::database::fallbacks::Fallbacks;
 use crate::consumer::errors::{BoxError, describe, is_disconnect};
 
 /// `postrider.inbox_heartbeat` allows 20 seconds.
@@ -66,9 +68,19 @@ select (
     select count(case when pg_terminate_backend(pid) and is_frozen then 1 end)::text from doomed)
 from login";
 
-impl Shared {
+/// Sends the heartbeats for the transactions on a consumer's connections.
+pub(crate) struct Heartbeats {
+    connections: Arc<Connections>,
+    fallbacks: Arc<Fallbacks>,
+}
+
+impl Heartbeats {
+    pub(crate) fn new(connections: &Arc<Connections>, fallbacks: &Arc<Fallbacks>) -> Self {
+        Self { connections: Arc::clone(connections), fallbacks: Arc::clone(fallbacks) }
+    }
+
     /// Sends heartbeats while a transaction is slow or has been abandoned, until it is cancelled.
-    pub(crate) async fn send_heartbeats(&self) {
+    pub(crate) async fn run(&self) {
         let watchdog = &self.connections.watchdog;
         loop {
             let questions = watchdog.questions();

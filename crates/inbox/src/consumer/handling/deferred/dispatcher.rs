@@ -6,17 +6,17 @@ use std::time::Duration;
 use tokio::select;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::sleep;
-use tokio_postgres::types::Type;
 
-use super::retry::read_job;
-use crate::consumer::Shared;
-use crate::consumer::database::driver::Row;
-use crate::consumer::errors::{BoxError, Crowded};
+use super::retry::{Retries, read_job};
+use super::take::Taker;
+use crate::consumer::Settings;
+use crate::consumer::errors::Crowded;
 use crate::consumer::handling::backoff::Retry;
+use crate::consumer::handling::gate::Gate;
 use crate::consumer::handling::liveness::CANCEL_LIMIT;
-use crate::consumer::telemetry::status::Problem;
+use crate::consumer::stop::Stop;
+use crate::consumer::telemetry::status::{Health, Problem};
 use crate::error::Error;
-use crate::inbox::Parameters;
 
 /// How often the database is asked while nothing is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,9 +26,13 @@ const OUTAGE: Retry = Retry { first: POLL_INTERVAL, max: Duration::from_secs(4),
 
 /// Runs up to `workers` jobs at a time, independently of the broker and of the workers that handle deliveries.
 pub(crate) struct Dispatcher {
-    shared: Arc<Shared>,
+    settings: Arc<Settings>,
+    taker: Taker,
+    retries: Arc<Retries>,
+    gate: Gate,
+    health: Health,
+    stop: Stop,
     jobs: JoinSet<()>,
-    bookmark: Option<String>,
     /// The number of consecutive calls that have failed.
     outages: u32,
 }
@@ -46,32 +50,48 @@ enum NextTake {
 }
 
 impl Dispatcher {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, jobs: JoinSet::new(), bookmark: None, outages: 0 }
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        taker: Taker,
+        retries: Retries,
+        gate: &Gate,
+        health: &Health,
+        stop: &Stop,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            taker,
+            retries: Arc::new(retries),
+            gate: gate.clone(),
+            health: health.clone(),
+            stop: stop.clone(),
+            jobs: JoinSet::new(),
+            outages: 0,
+        }
     }
 
     /// Runs until the consumer is asked to stop and the jobs have ended.
     pub(crate) async fn run(mut self) {
-        let shared = Arc::clone(&self.shared);
+        let stop = self.stop.clone();
         let mut next = NextTake::Now;
         loop {
             let alone = next == NextTake::Alone;
             // The turn comes first, because a message that is taken and not claimed is soon offered again.
             let turn = select! {
                 biased;
-                () = shared.stop_requested() => break,
-                turn = async { self.wait(next).await; shared.turn(alone).await } => turn,
+                () = stop.requested() => break,
+                turn = async { self.wait(next).await; self.gate.turn(alone).await } => turn,
             };
             // A take may already have committed, so a shutdown gives it some time.
             let taken = select! {
-                taken = Box::pin(self.take(alone)) => taken,
-                () = shared.stopped_for(CANCEL_LIMIT) => break,
+                taken = Box::pin(self.taker.take(alone)) => taken,
+                () = stop.requested_for(CANCEL_LIMIT) => break,
             };
             let started = taken.and_then(|row| {
                 Ok(match row.try_get("verdict")? {
                     "retry" => {
-                        let job = read_job(&row, alone, shared.settings.check_sequence)?;
-                        self.jobs.spawn(Arc::clone(&shared).retry(job, turn));
+                        let job = read_job(&row, alone, self.settings.check_sequence)?;
+                        self.jobs.spawn(Arc::clone(&self.retries).retry(job, turn));
                         if alone { NextTake::AfterJobs } else { NextTake::Now }
                     }
                     "idle" => NextTake::After(POLL_INTERVAL),
@@ -85,7 +105,7 @@ impl Dispatcher {
                 if error.is::<Crowded>() { Ok(NextTake::After(POLL_INTERVAL)) } else { Err(error) }
             });
             let problem = started.as_ref().err().map(|error| Problem::database(&**error));
-            if shared.health.set_retries(problem.as_ref())
+            if self.health.set_retries(problem.as_ref())
                 && let Some(new) = problem
             {
                 tracing::warn!("cannot retry deferred messages: {}", new.detail);
@@ -109,7 +129,7 @@ impl Dispatcher {
         while let Some(ended) = self.jobs.try_join_next() {
             on_job_end(ended);
         }
-        self.wait_for_jobs(self.shared.settings.workers - 1).await;
+        self.wait_for_jobs(self.settings.workers - 1).await;
     }
 
     /// Waits until at most `remaining` jobs are running.
@@ -119,24 +139,6 @@ impl Dispatcher {
         {
             on_job_end(ended);
         }
-    }
-
-    /// Calls `inbox_take`, and sends the heartbeat that the verdict `slow` asks for.
-    async fn take(&mut self, alone: bool) -> Result<Row, BoxError> {
-        let shared = &self.shared;
-        let mut loan = shared.connections.borrow().await?;
-        let parameters: &Parameters<'_> = &[
-            (&shared.inbox.consumer(), Type::TEXT),
-            (&shared.settings.queue, Type::TEXT),
-            (&alone, Type::BOOL),
-            (&self.bookmark, Type::TEXT),
-        ];
-        let row = loan.call("select * from postrider.inbox_take($1, $2, $3, $4)", parameters).await?;
-        self.bookmark = row.try_get("bookmark")?;
-        if row.try_get::<&str>("verdict")? == "slow" {
-            shared.look_for_frozen(&mut loan).await;
-        }
-        Ok(row)
     }
 }
 

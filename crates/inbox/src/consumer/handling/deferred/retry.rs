@@ -7,14 +7,20 @@ use tokio::select;
 use tokio::time::{Instant, sleep_until};
 
 use super::properties;
-use crate::consumer::Shared;
+use crate::consumer::Settings;
 use crate::consumer::database::driver::Row;
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
-use crate::consumer::handling::attempt::Turn;
+use crate::consumer::handling::attempt::Attempts;
+use crate::consumer::handling::decider::Decider;
+use crate::consumer::handling::gate::Turn;
 use crate::consumer::handling::job::{Job, Taken};
 use crate::consumer::handling::liveness::CANCEL_LIMIT;
 use crate::consumer::handling::result::StepResult;
+use crate::consumer::handling::store::Store;
+use crate::consumer::stop::Stop;
+use crate::consumer::telemetry::counters::ConsumerMetrics;
+use crate::consumer::telemetry::status::Health;
 
 /// Reads the row that `inbox_take` has returned for a retry.
 pub(super) fn read_job(row: &Row, alone: bool, check_sequence: bool) -> Result<Job, BoxError> {
@@ -46,7 +52,38 @@ pub(super) fn read_job(row: &Row, alone: bool, check_sequence: bool) -> Result<J
     Ok(job)
 }
 
-impl Shared {
+/// Does the work of the dispatcher's tasks.
+pub(crate) struct Retries {
+    settings: Arc<Settings>,
+    attempts: Arc<Attempts>,
+    store: Arc<Store>,
+    decider: Arc<Decider>,
+    health: Health,
+    metrics: Arc<ConsumerMetrics>,
+    stop: Stop,
+}
+
+impl Retries {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        attempts: &Arc<Attempts>,
+        store: &Arc<Store>,
+        decider: &Arc<Decider>,
+        health: &Health,
+        metrics: &Arc<ConsumerMetrics>,
+        stop: &Stop,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            attempts: Arc::clone(attempts),
+            store: Arc::clone(store),
+            decider: Arc::clone(decider),
+            health: health.clone(),
+            metrics: Arc::clone(metrics),
+            stop: stop.clone(),
+        }
+    }
+
     /// Performs the steps of a retry, through conflicts and outages.
     pub(super) async fn retry(self: Arc<Self>, mut job: Job, turn: Turn) {
         let _in_progress = self.metrics.start_retry();
@@ -54,17 +91,17 @@ impl Shared {
         loop {
             if job.needs_attempt() {
                 let result = self.attempt_unless_stopped(&mut job, &mut turn).await;
-                self.decide(&mut job, &result);
+                self.decider.decide(&mut job, &result);
             }
             if !job.needs_attempt() {
                 // Until it is settled, a message that runs alone would be blamed for the crash of another handler.
                 turn = turn.filter(|_| job.history.alone);
                 let result = select! {
-                    result = Box::pin(self.save(&job)) => result,
-                    () = self.stopped_for(CANCEL_LIMIT) => break,
+                    result = Box::pin(self.store.save(&job)) => result,
+                    () = self.stop.requested_for(CANCEL_LIMIT) => break,
                 };
-                self.decide(&mut job, &result);
-                if job.is_done() || self.is_stopping() {
+                self.decider.decide(&mut job, &result);
+                if job.is_done() || self.stop.is_requested() {
                     break;
                 }
             }
@@ -75,7 +112,7 @@ impl Shared {
             drop(turn.take());
             select! {
                 () = sleep_until(job.due) => {}
-                () = self.stop_requested() => {}
+                () = self.stop.requested() => {}
             }
         }
         if !job.is_done() {
@@ -85,13 +122,13 @@ impl Shared {
     }
 
     async fn attempt_unless_stopped(&self, job: &mut Job, turn: &mut Option<Turn>) -> StepResult {
-        if self.is_stopping() {
+        if self.stop.is_requested() {
             return StepResult::Interrupted;
         }
         // Cancelling the attempt drops its connection, which rolls it back.
         select! {
-            result = Box::pin(self.attempt(job, turn)) => result,
-            () = self.stopped_for(self.settings.drain_limit) => StepResult::Interrupted,
+            result = Box::pin(self.attempts.attempt(job, turn)) => result,
+            () = self.stop.requested_for(self.settings.drain_limit) => StepResult::Interrupted,
         }
     }
 }

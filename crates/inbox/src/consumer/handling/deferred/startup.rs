@@ -1,14 +1,42 @@
 //! Looks for messages that were deferred under other settings, before the consumer subscribes.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_postgres::types::Type;
 
-use crate::consumer::Shared;
+use crate::consumer::Settings;
 use crate::consumer::errors::{BoxError, UNDEFINED_FUNCTION, describe, sqlstate};
-use crate::inbox::Parameters;
+use crate::consumer::watchdog::connections::Connections;
+use crate::inbox::{Inbox, Parameters};
 
-impl Shared {
+/// The calls that precede a subscription.
+pub(crate) struct Startup {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connections: Arc<Connections>,
+    /// Whether the consumer has `retry_for`.
+    defers: bool,
+    /// Whether the database has been asked for deferred messages that this loop will not retry.
+    checked_stranded: AtomicBool,
+}
+
+impl Startup {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        connections: &Arc<Connections>,
+        defers: bool,
+    ) -> Self {
+        Self {
+            settings: Arc::clone(settings),
+            inbox: inbox.clone(),
+            connections: Arc::clone(connections),
+            defers,
+            checked_stranded: AtomicBool::new(false),
+        }
+    }
+
     /// Moves the messages that were deferred under the name of a partition to the name that the partitions share.
     pub(crate) async fn adopt_partitions(&self) -> Result<(), BoxError> {
         let queue = &self.settings.queue;
@@ -26,7 +54,7 @@ impl Shared {
         if self.checked_stranded.load(Ordering::Relaxed) {
             return;
         }
-        let queue = self.policy.defers().then_some(&self.settings.queue);
+        let queue = self.defers.then_some(&self.settings.queue);
         let parameters: &Parameters<'_> = &[(&self.inbox.consumer(), Type::TEXT), (&queue, Type::TEXT)];
         let row = self.connections.call("select postrider.inbox_stranded($1, $2)", parameters).await;
         match row.and_then(|row| row.try_get::<Option<String>>("inbox_stranded")) {

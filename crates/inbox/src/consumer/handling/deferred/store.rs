@@ -1,20 +1,22 @@
 //! Stores a delivery that was not handled, or the end of a retry.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
 use super::properties;
-use crate::consumer::Shared;
+use crate::consumer::Settings;
 use crate::consumer::errors::{BoxError, is_bad_argument};
 use crate::consumer::event::Event;
+use crate::consumer::handling::claim::Claims;
 use crate::consumer::handling::job::{Job, Taken};
 use crate::consumer::handling::result::StepResult;
 use crate::consumer::handling::step::{Cause, Failure};
 use crate::consumer::outcome::Outcome;
 use crate::consumer::watchdog::loan::Loan;
 use crate::error::Error;
-use crate::inbox::{Parameters, storable_texts};
+use crate::inbox::{Inbox, Parameters, storable_texts};
 
 /// The setting allows the result `hold`.
 const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(secs => $5), $6, $7, $8,
@@ -22,17 +24,29 @@ const DEFER: &str = "select postrider.inbox_defer($1, $2, $3, $4, make_interval(
 
 const SETTLE: &str = "select postrider.inbox_settle($1, $2, make_interval(secs => $3), $4, $5)";
 
-impl Shared {
-    pub(crate) async fn save_deferred(
-        &self,
-        loan: &mut Loan<'_>,
-        job: &Job,
+/// Writes to the deferred messages of one consumer and queue.
+pub(crate) struct Deferrals {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    claims: Arc<Claims>,
+    retry_for: Duration,
+}
+
+impl Deferrals {
+    pub(crate) fn new(
+        settings: &Arc<Settings>,
+        inbox: &Inbox,
+        claims: &Arc<Claims>,
         retry_for: Duration,
-    ) -> Result<StepResult, BoxError> {
+    ) -> Self {
+        Self { settings: Arc::clone(settings), inbox: inbox.clone(), claims: Arc::clone(claims), retry_for }
+    }
+
+    pub(crate) async fn save(&self, loan: &mut Loan<'_>, job: &Job) -> Result<StepResult, BoxError> {
         let failure = job.step.action.failure();
         let state = match &job.taken {
-            Some(taken) => settle(loan, taken, failure, retry_for).await?,
-            None => self.defer(loan, &job.event, failure, retry_for).await?,
+            Some(taken) => settle(loan, taken, failure, self.retry_for).await?,
+            None => self.defer(loan, &job.event, failure).await?,
         };
         Ok(match state.as_str() {
             "retrying" => StepResult::Retrying,
@@ -53,9 +67,8 @@ impl Shared {
         loan: &mut Loan<'_>,
         event: &Event,
         failure: Option<&Failure>,
-        retry_for: Duration,
     ) -> Result<String, BoxError> {
-        let (claim, properties) = (self.claim_for(event), properties::encode(event));
+        let (claim, properties) = (self.claims.for_delivery(event), properties::encode(event));
         let (id, aggregate) = (event.usable_id(), claim.aggregate.as_deref());
         // The function has a better text for a missing id than the claim's error.
         let [error, ascii] = error_texts(failure.filter(|_| !claim.id.is_empty()));
@@ -75,7 +88,7 @@ impl Shared {
                 (&texts.0, Type::TEXT),
                 (&event.body, Type::BYTEA),
                 (&properties, Type::BYTEA),
-                (&retry_for.as_secs_f64(), Type::FLOAT8),
+                (&self.retry_for.as_secs_f64(), Type::FLOAT8),
                 (&reason, Type::TEXT),
                 (texts.2, Type::TEXT),
                 (&self.settings.queue, Type::TEXT),

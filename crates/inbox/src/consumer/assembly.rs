@@ -1,0 +1,143 @@
+//! Creates the parts of a consumer, and gives each the others that it needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Settings;
+use super::broker::intake::Intake;
+use super::broker::partitions::Partitions;
+use super::broker::queue::{ConnectBroker, Queue};
+use super::broker::readiness::Readiness;
+use super::database::driver::Driver;
+use super::database::fallbacks::Fallbacks;
+use super::handling::attempt::Attempts;
+use super::handling::batch::Batcher;
+use super::handling::claim::Claims;
+use super::handling::decider::Decider;
+use super::handling::deferred::{Deferrals, Dispatcher, Retries, Startup, Taker};
+use super::handling::gap::Gaps;
+use super::handling::gate::Gate;
+use super::handling::liveness::Liveness;
+use super::handling::policy::Policy;
+use super::handling::reporter::Reporter;
+use super::handling::runner::Runner;
+use super::handling::scheduler::Batches;
+use super::handling::store::Store;
+use super::stop::Stop;
+use super::telemetry::counters::ConsumerMetrics;
+use super::telemetry::status::Health;
+use super::watchdog::connections::Connections;
+use super::watchdog::heartbeats::Heartbeats;
+use crate::inbox::Inbox;
+
+/// A consumer that has not started, so that its options can still be changed.
+pub(super) struct Builder {
+    settings: Arc<Settings>,
+    inbox: Inbox,
+    connect_broker: ConnectBroker,
+    pub(super) batches: Batches,
+    pub(super) partitions: Option<Partitions>,
+    pub(super) connections: Connections,
+    pub(super) decider: Decider,
+    pub(super) metrics: Arc<ConsumerMetrics>,
+    pub(super) health: Health,
+}
+
+/// The parts of a consumer that run concurrently.
+pub(super) struct Loops {
+    /// Their watchdog has a loop of its own.
+    pub(super) connections: Arc<Connections>,
+    pub(super) heartbeats: Arc<Heartbeats>,
+    /// This is `None` without `retry_for`.
+    pub(super) dispatcher: Option<Dispatcher>,
+    pub(super) intake: Intake,
+}
+
+impl Builder {
+    /// Registers the metrics. All options have their defaults.
+    pub(super) fn new(
+        settings: Settings,
+        inbox: Inbox,
+        connect_broker: ConnectBroker,
+        driver: Box<dyn Driver>,
+    ) -> Self {
+        let settings = Arc::new(settings.clamped());
+        let metrics = Arc::new(ConsumerMetrics::new(inbox.consumer(), &settings.queue));
+        let health = Health::new(Arc::clone(&metrics));
+        Self {
+            connections: Connections::new(driver, settings.workers, health.clone()),
+            decider: Decider::new(&settings, Policy::Parking, Reporter::new(Arc::clone(&metrics))),
+            batches: Batches { size: 1, wait: Duration::ZERO },
+            partitions: None,
+            settings,
+            inbox,
+            connect_broker,
+            metrics,
+            health,
+        }
+    }
+
+    /// Creates the parts in the order of their folders.
+    pub(super) fn build(self, stop: &Stop) -> Loops {
+        let Self {
+            settings,
+            inbox,
+            connect_broker,
+            batches,
+            partitions,
+            connections,
+            decider,
+            metrics,
+            health,
+        } = self;
+        let (policy, defers) = (decider.policy, decider.policy.defers());
+
+        let (connections, fallbacks) = (Arc::new(connections), Arc::new(Fallbacks::default()));
+        let heartbeats = Arc::new(Heartbeats::new(&connections, &fallbacks));
+
+        let (decider, gate) = (Arc::new(decider), Gate::default());
+        let claims = Arc::new(Claims::new(&settings, &inbox, &connections, &health, defers));
+        let liveness = Arc::new(Liveness::new(&settings, &inbox, &connections, &fallbacks, &health, stop));
+        let attempts =
+            Arc::new(Attempts::new(&settings, &inbox, &connections, &claims, &liveness, &gate, &metrics));
+        let deferrals = match policy {
+            Policy::Parking => None,
+            Policy::Deferring { retry_for } => Some(Deferrals::new(&settings, &inbox, &claims, retry_for)),
+        };
+        let store = Arc::new(Store::new(&inbox, &connections, &claims, &liveness, deferrals));
+        let batcher = Batcher::new(&settings, &connections, &claims, &gate, &attempts, &decider);
+        let gaps = Gaps::new(&settings, &inbox, &connections, &decider);
+        let runner = Arc::new(Runner::new(&settings, &inbox, &attempts, &store, &decider, batcher, gaps));
+        let startup = Startup::new(&settings, &inbox, &connections, defers);
+        let dispatcher = defers.then(|| {
+            let taker = Taker::new(&settings, &inbox, &connections, &heartbeats);
+            let retries = Retries::new(&settings, &attempts, &store, &decider, &health, &metrics, stop);
+            Dispatcher::new(&settings, taker, retries, &gate, &health, stop)
+        });
+
+        let intake = Intake {
+            queue: Queue::new(&settings, connect_broker, partitions),
+            readiness: Readiness::new(&settings, &claims, startup, &health),
+            database_timeout: connections.watchdog.deadline,
+            stop: stop.clone(),
+            settings,
+            batches,
+            defers,
+            runner,
+            liveness,
+            health,
+            metrics,
+        };
+        Loops { connections, heartbeats, dispatcher, intake }
+    }
+
+    /// Lets the table of decisions test a consumer's options without starting it.
+    #[cfg(test)]
+    pub(super) fn decide(
+        &self,
+        job: &mut super::handling::job::Job,
+        result: &super::handling::result::StepResult,
+    ) {
+        self.decider.decide(job, result);
+    }
+}

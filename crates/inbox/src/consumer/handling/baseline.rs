@@ -1,0 +1,35 @@
+//! Sets the sequence number at which a new aggregate starts, for a message that may not be handled now.
+
+use tokio_postgres::types::Type;
+
+use super::claim::Claim;
+use crate::consumer::errors::{BoxError, sqlstate};
+use crate::consumer::watchdog::loan::Loan;
+use crate::inbox::{Inbox, Parameters, SET_BASELINE, can_skip_baseline};
+
+/// Whether the message's sequence number can become the baseline of its aggregate.
+pub(crate) fn can_be_baseline(inbox: &Inbox, claim: &Claim<'_>) -> bool {
+    claim.aggregate.is_some() && claim.seq.is_some() && !inbox.start_at_one
+}
+
+/// Keeps a later message from becoming the baseline of a new aggregate, which would make this one stale.
+pub(crate) async fn set_baseline(
+    inbox: &Inbox,
+    loan: &mut Loan<'_>,
+    claim: &Claim<'_>,
+) -> Result<(), BoxError> {
+    if !can_be_baseline(inbox, claim) {
+        return Ok(());
+    }
+    let parameters: &Parameters<'_> = &[
+        (&inbox.consumer(), Type::TEXT),
+        (&claim.id, Type::TEXT),
+        (&claim.aggregate, Type::TEXT),
+        (&claim.seq, Type::INT8),
+        (&claim.source, Type::TEXT),
+    ];
+    match loan.call_impatiently(SET_BASELINE, parameters).await {
+        Err(error) if !can_skip_baseline(sqlstate(&*error)) => Err(error),
+        _ => Ok(()),
+    }
+}
