@@ -103,7 +103,9 @@ impl Scheduler {
     /// or held.
     pub(crate) fn next(&mut self, now: Instant) -> Option<(Key, Delivery)> {
         // If nothing is due, a few busy aggregates may have many waiting messages. This avoids visiting them all.
-        self.aggregates.values().find_map(|aggregate| aggregate.next(now))?;
+        if self.aggregates.values().all(|aggregate| aggregate.next(now).is_none()) {
+            return None;
+        }
         let tag = self
             .waiting
             .iter()
@@ -247,10 +249,12 @@ impl AggregateQueue {
     }
 
     fn take_next(&mut self, now: Instant) -> Option<Delivery> {
-        self.next(now)?;
-        match self.next_held(now) {
-            Some(_) => self.held.pop_first().map(|(_, delivery)| delivery),
-            None => self.queue.pop_front(),
+        if self.next_held(now).is_some() {
+            self.held.pop_first().map(|(_, delivery)| delivery)
+        } else if self.next(now).is_some() {
+            self.queue.pop_front()
+        } else {
+            None
         }
     }
 
