@@ -1,25 +1,34 @@
 //! Provides the servers and tools of a command before its long build, so that the user need not wait to be asked.
 
 use anyhow::Result;
-use provision::interactive;
 use provision::versions::Versions;
+use provision::{Tool, interactive, permission};
 use xtask::cli::{
-    BenchArgs, ChaosArgs, CompatArgs, Consent, DemoArgs, HttpLoadArgs, InteropArgs, ModelArgs, Task, TestArgs,
+    BenchArgs, ChaosArgs, CompatArgs, Consent, DemoArgs, DistArgs, HttpLoadArgs, InteropArgs, ModelArgs,
+    Part, Task, TestArgs,
 };
 
 /// Finds or installs what `task` needs.
 pub(crate) fn provide(task: &Task) -> Result<()> {
     // Report an invalid choice of servers before any work starts.
     Versions::selected()?;
+    permission::allow_downloads();
     match task {
         Task::Demo(DemoArgs { yes, .. })
         | Task::Bench(BenchArgs { yes, .. })
         | Task::HttpLoad(HttpLoadArgs { yes, .. })
         | Task::Chaos(ChaosArgs { yes, .. })
         | Task::Model(ModelArgs { yes, .. })
-        | Task::Shop(Consent { yes })
         | Task::Servers(Consent { yes }) => interactive::servers(*yes).map(drop),
-        Task::Logins => interactive::servers(true).map(drop),
+        Task::Logins => interactive::servers(false).map(drop),
+        Task::Shop(Consent { yes }) => {
+            interactive::servers(*yes)?;
+            interactive::tools(&[Tool::VENV, Tool::NPM], *yes)
+        }
+        Task::Dist(DistArgs { only: Some(Part::Relay), yes, .. }) => interactive::tools(&[Tool::PIP], *yes),
+        Task::Dist(DistArgs { yes, .. }) => {
+            interactive::tools(&[Tool::PIP, Tool::NPM, Tool::JDK, Tool::MAVEN], *yes)
+        }
         Task::Interop(InteropArgs { yes, .. })
         | Task::Compat(CompatArgs { yes, .. })
         | Task::Install(Consent { yes })

@@ -1,4 +1,4 @@
-//! Installs Debian and Ubuntu packages without starting the services that they contain.
+//! Installs Debian and Ubuntu packages without starting or enabling the services that they contain.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,6 +10,7 @@ use nix::unistd::Uid;
 
 use super::binaries;
 use super::lock::Lock;
+use super::services::Services;
 
 /// Maintainer scripts run this before starting a service. Exit code 101 forbids the start; see
 /// invoke-rc.d(8).
@@ -45,10 +46,15 @@ pub(crate) fn install(packages: &[&str]) -> Result<()> {
     let [update, install] = command_lines(packages);
     let _policy = FileOverride::new(POLICY, "#!/bin/sh\nexit 101\n", 0o755)?;
     let _clusters = FileOverride::new(CLUSTERS, "create_main_cluster = false\n", 0o644)?;
-    for line in [update, install] {
-        run(&line)?;
+    run(&update)?;
+    let services = Services::list(Path::new("/"));
+    // An installation that fails may already have enabled some services.
+    let installed = run(&install);
+    let disabled = Vec::from_iter(services.disable_new()?);
+    if !disabled.is_empty() {
+        eprintln!("Disabled the new services, so that they do not start at boot: {}", disabled.join(", "));
     }
-    Ok(())
+    installed
 }
 
 fn run(line: &str) -> Result<()> {

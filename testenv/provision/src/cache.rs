@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::Uid;
 
 use crate::lock::Lock;
-use crate::temporary;
+use crate::{permission, temporary};
 
 /// A complete installation contains this file.
 const MARKER: &str = ".installed";
@@ -25,15 +25,17 @@ pub(crate) fn installation(
     spec: &str,
     install: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
+    permission::check_use(spec)?;
+    if let Some(prefix) = existing(name, spec) {
+        return Ok(prefix);
+    }
+    permission::check_download(spec)?;
     let cache = folder(name);
     fs::create_dir_all(&cache).with_context(|| format!("create {}", cache.display()))?;
     ensure!(is_own(&cache), "use {}: it is owned by another user", cache.display());
 
     let prefix = prefix(&cache, spec);
     let marker = prefix.join(MARKER);
-    if marker.exists() {
-        return Ok(prefix);
-    }
     let _lock = Lock::take(name)?;
     if !marker.exists() {
         if prefix.exists() {

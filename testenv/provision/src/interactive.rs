@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Write as _, stdin};
 
 use anyhow::{Context as _, Result};
 
-use crate::{Servers, advice};
+use crate::{Servers, Tool, advice};
 
 /// Installs PostgreSQL and RabbitMQ if necessary.
 pub fn servers(yes: bool) -> Result<Servers> {
@@ -21,6 +21,11 @@ pub fn servers_and_prometheus(yes: bool) -> Result<()> {
     crate::servers_and_prometheus(|lines| consent(lines, yes))
 }
 
+/// Installs the missing ones of `tools`.
+pub fn tools(tools: &[Tool], yes: bool) -> Result<()> {
+    crate::tools(tools, |lines| consent(lines, yes))
+}
+
 fn warn_about_compose(servers: Servers) {
     if servers == Servers::Compose {
         eprintln!(
@@ -32,7 +37,9 @@ fn warn_about_compose(servers: Servers) {
 
 /// Shows the commands and asks for confirmation. Without a terminal, as in CI, the installation proceeds.
 fn consent(lines: &[String], yes: bool) -> Result<bool> {
-    eprintln!("Some packages are missing. These commands install them without starting their services:");
+    eprintln!(
+        "Some packages are missing. These commands install them. Their services are not started or enabled:"
+    );
     for line in lines {
         eprintln!("    {line}");
     }

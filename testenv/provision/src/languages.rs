@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::binaries;
 use crate::command::run;
 use crate::lock::Lock;
+use crate::{Tool, binaries, permission};
 
 /// Debian's interpreter comes first, because modules installed by apt are visible only to it.
 const PYTHONS: [&str; 2] = ["/usr/bin/python3", "python3"];
@@ -21,6 +21,7 @@ const PYTHON_PACKAGES: [&str; 2] = ["python_packages", "python_packages/.install
 
 /// Finds a Python interpreter that can import psycopg and pika.
 pub fn python() -> Result<PathBuf> {
+    permission::check_use("Python")?;
     let import = format!("import {}", PYTHON_MODULES.join(", "));
     let able = |python: &str| {
         let mut command = Command::new(python);
@@ -43,13 +44,10 @@ pub fn python_packages(folder: &Path) -> Result<PathBuf> {
     pip_install(&python()?, folder)
 }
 
-/// Finds a Python interpreter that has pip, installing Debian's if there is none.
+/// Finds a Python interpreter that has pip.
 pub fn python_with_pip() -> Result<PathBuf> {
-    let find = || PYTHONS.into_iter().map(PathBuf::from).find(|python| has_pip(python));
-    if find().is_none() {
-        super::apt(&["python3-pip"])?;
-    }
-    find().context("find a python3 with pip")
+    Tool::PIP.require()?;
+    PYTHONS.into_iter().map(PathBuf::from).find(|python| has_pip(python)).context("find a python3 with pip")
 }
 
 /// Like [`python_packages`], but for any interpreter.

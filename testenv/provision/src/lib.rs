@@ -5,6 +5,8 @@
 //!
 //! [`servers`] lists where the default servers come from. Specific versions come from conda-forge, and the newest ones
 //! from Debian unstable.
+//!
+//! Only the functions that take an argument `agree` install system packages, and only xtask calls them.
 
 mod advice;
 mod apt;
@@ -17,7 +19,10 @@ pub mod interactive;
 pub mod lack;
 pub mod languages;
 pub mod lock;
+pub mod permission;
+mod services;
 pub mod temporary;
+mod tool;
 mod unpack;
 mod unstable;
 pub mod versions;
@@ -25,18 +30,21 @@ pub mod versions;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 
 use versions::{CURRENT_POSTGRES, CURRENT_RABBITMQ, Versions};
 
 pub use command::run;
 pub use conda::{FIRST_TIER, environment as conda};
+pub use tool::Tool;
 pub use versions::{postgres, rabbitmq};
 
 /// The name of both the program and the Debian package of Prometheus' PostgreSQL exporter.
 pub const EXPORTER: &str = "prometheus-postgres-exporter";
 const POSTGRES_PACKAGE: &str = "postgresql";
 const RABBITMQ_PACKAGE: &str = "rabbitmq-server";
+/// The tools that the second test tier needs. [`languages`] has its own list for Python and Node.js.
+const SECOND_TIER: [Tool; 5] = [Tool::VENV, Tool::JDK, Tool::MAVEN, Tool::RUBY, Tool::PGPOOL];
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +65,7 @@ pub enum Servers {
 pub fn servers(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
     let versions = Versions::selected()?;
     if apt::usable() {
-        packages(|| missing_servers(&versions), agree)?;
+        packages(|| missing_for_servers(&versions), agree)?;
     }
     let needs_servers = || !missing_servers(&versions).is_empty();
     if needs_servers()
@@ -108,17 +116,15 @@ fn has_docker_compose() -> bool {
     succeeds(&["compose", "version"]) && succeeds(&["info"])
 }
 
-/// Installs those of the given Debian packages that are not installed yet. This call blocks.
-pub fn apt(names: &[&str]) -> Result<()> {
-    let missing: Vec<_> = names.iter().copied().filter(|name| !apt::is_installed(name)).collect();
-    if missing.is_empty() {
-        return Ok(());
+/// Installs the missing ones of `tools` as root on Debian or Ubuntu. Elsewhere, a missing tool is an error.
+pub fn tools(tools: &[Tool], agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<()> {
+    if apt::usable() {
+        return packages(|| tool::missing(tools), agree);
     }
-    ensure!(apt::usable(), "find required packages: run `sudo apt-get install {}`", missing.join(" "));
-    apt::install(&missing)
+    tools.iter().try_for_each(|tool| tool.require()).context("find a tool")
 }
 
-/// Like [`servers`], and also installs pgbouncer, libfaketime, Prometheus, Chromium, Python and Node.js.
+/// Like [`servers`], and also installs the connection poolers, libfaketime, Prometheus, Chromium and the other languages.
 ///
 /// Without apt these tools are left out, and only the tests that need them fail.
 pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers> {
@@ -126,17 +132,17 @@ pub fn servers_and_languages(agree: impl FnOnce(&[String]) -> Result<bool>) -> R
         return servers(agree);
     }
     let versions = Versions::selected()?;
-    packages(
-        || [missing_servers(&versions), missing_tools(), missing_browser(), languages::missing()].concat(),
-        agree,
-    )?;
-    servers(|_| Ok(true))
+    let missing = || {
+        [missing_for_servers(&versions), missing_tools(), missing_browser(), languages::missing()].concat()
+    };
+    packages(missing, agree)?;
+    available_servers()
 }
 
 /// Installs the servers, Prometheus and its PostgreSQL exporter.
 pub fn servers_and_prometheus(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<()> {
     let versions = Versions::selected()?;
-    let all = || missing_servers(&versions).into_iter().chain(prometheus()).collect::<Vec<_>>();
+    let all = || missing_for_servers(&versions).into_iter().chain(prometheus()).collect::<Vec<_>>();
     if !all().is_empty() && !apt::usable() {
         bail!("find {} on PATH: as root on Debian or Ubuntu this command installs them", all().join(" and "));
     }
@@ -175,6 +181,15 @@ fn missing_servers(versions: &Versions) -> Vec<&'static str> {
     packages
 }
 
+/// Like [`missing_servers`], and also the tool that unpacks a server from Debian unstable.
+fn missing_for_servers(versions: &Versions) -> Vec<&'static str> {
+    let mut packages = missing_servers(versions);
+    if versions.has_unstable() {
+        packages.extend(tool::missing(&[Tool::PATCHELF]));
+    }
+    packages
+}
+
 /// The Debian packages to install for browser tests. Ubuntu ships Chromium only as a snap, so nothing is
 /// installed there.
 fn missing_browser() -> Vec<&'static str> {
@@ -188,7 +203,7 @@ fn missing_browser() -> Vec<&'static str> {
 fn missing_tools() -> Vec<&'static str> {
     let tools = [("pgbouncer", binaries::pgbouncer as fn() -> _), ("libfaketime", binaries::faketime)];
     let tools = tools.into_iter().filter(|(_, find)| find().is_none()).map(|(name, _)| name);
-    tools.chain(prometheus()).collect()
+    tools.chain(prometheus()).chain(tool::missing(&SECOND_TIER)).collect()
 }
 
 /// The missing packages of Prometheus and its PostgreSQL exporter.

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 
-use crate::cache;
 use crate::unpack::{self, PrivateApt};
+use crate::{Tool, cache};
 
 const CACHE: &str = "postrider-debian";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
@@ -40,7 +40,7 @@ fn download(prefix: &Path, source: &str, request: &str) -> Result<()> {
         Path::new(KEYRING).is_file(),
         "install {request} from Debian unstable: this needs apt and the package debian-archive-keyring"
     );
-    crate::apt(&[PATCHELF])?;
+    Tool::PATCHELF.require()?;
     eprintln!("Unpacking {request} from Debian unstable into {}", prefix.display());
     let suites = ["unstable", "experimental"]
         .map(|suite| format!("deb [signed-by={KEYRING}] {MIRROR} {suite} main\n"));

@@ -50,6 +50,11 @@ impl Versions {
         std::env::join_paths(binaries::path().chain(self.postgres_bin().ok())).ok()
     }
 
+    /// Whether one of the servers comes from Debian unstable.
+    pub(crate) fn has_unstable(&self) -> bool {
+        self.postgres == Some(NEXT_POSTGRES) || self.rabbitmq.as_deref() == Some(NEXT_RABBITMQ)
+    }
+
     /// The directory of RabbitMQ's scripts.
     pub fn rabbitmq_bin(&self) -> Result<PathBuf> {
         match &self.rabbitmq {

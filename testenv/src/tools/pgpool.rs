@@ -8,7 +8,7 @@ use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::install;
+use crate::install::Tool;
 use crate::process::{Account, Daemon, Port, WorkDir};
 use crate::servers::postgres::Postgres;
 
@@ -23,9 +23,9 @@ pub struct Pgpool {
 }
 
 impl Pgpool {
-    /// Installs Debian's package if necessary, and starts the program.
+    /// Starts the program of Debian's package.
     pub async fn start(primary: &Postgres, standby: &Postgres) -> Result<Self> {
-        tokio::task::spawn_blocking(|| install::apt(&["pgpool2"])).await??;
+        Tool::PGPOOL.require()?;
         let work_dir = WorkDir::create("pgpool", Account::find("postgres")?)?;
         let (port, folder) = (Port::free()?, work_dir.folder().display().to_string());
         let backend = |number: usize, server: &Postgres, flag: &str| {

@@ -11,6 +11,9 @@ pub struct DistArgs {
     /// Build only this part
     #[arg(long, value_name = "PART")]
     pub only: Option<Part>,
+    /// Install missing packages without asking
+    #[arg(long)]
+    pub yes: bool,
 }
 
 /// A group of release files.

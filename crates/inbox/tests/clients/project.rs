@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::install;
+use testenv::install::{self, Tool};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::task::spawn_blocking;
 
@@ -69,24 +69,22 @@ impl Language {
 
     async fn toolchain(self) -> Result<Option<PathBuf>> {
         static FOUND: [OnceCell<Option<PathBuf>>; 5] = [const { OnceCell::const_new() }; 5];
-        let install = async || spawn_blocking(move || self.install_toolchain()).await?;
-        FOUND[self as usize].get_or_try_init(install).await.cloned()
+        let find = async || spawn_blocking(move || self.find_toolchain()).await?;
+        FOUND[self as usize].get_or_try_init(find).await.cloned()
     }
 
-    /// Installs the toolchain if it is missing. Returns its folder if that is not on `PATH`.
-    fn install_toolchain(self) -> Result<Option<PathBuf>> {
-        let lacks = |check| {
-            !Command::new("sh").args(["-c", check]).output().is_ok_and(|output| output.status.success())
-        };
+    /// Returns the toolchain's folder if it comes from conda-forge. The others must be on `PATH`.
+    fn find_toolchain(self) -> Result<Option<PathBuf>> {
         match self {
-            Self::Python if lacks("python3 -c 'import ensurepip'") => install::apt(&["python3-venv"])?,
-            Self::TypeScript if lacks("command -v npm") => install::apt(&["nodejs", "npm"])?,
-            Self::Java if lacks("command -v mvn && command -v javac") => {
-                install::apt(&["default-jdk-headless", "maven"])?;
+            Self::Python => Tool::VENV.require()?,
+            Self::TypeScript => Tool::NPM.require()?,
+            Self::Java => {
+                Tool::JDK.require()?;
+                Tool::MAVEN.require()?;
             }
-            Self::Go if lacks("command -v go") => return Ok(Some(install::conda("go-nocgo")?.join("bin"))),
+            Self::Go if install::binaries::on_path("go") => {}
+            Self::Go => return Ok(Some(install::conda("go-nocgo")?.join("bin"))),
             Self::CSharp => return Ok(Some(install::conda("dotnet-sdk=8")?.join("lib/dotnet"))),
-            _ => {}
         }
         Ok(None)
     }

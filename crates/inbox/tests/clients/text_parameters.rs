@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use testenv::install;
+use testenv::install::Tool;
 use tokio::task::spawn_blocking;
 
 use crate::env::TestEnv;
@@ -23,15 +23,9 @@ database.exec(work) if database.exec_params(claim, [body.unpack1("H*")]).getvalu
 database.exec(commit)
 "#;
 
-fn install_ruby() -> Result<()> {
-    let is_installed =
-        Command::new(RUBY).args(["-rpg", "-e1"]).output().is_ok_and(|ran| ran.status.success());
-    if is_installed { Ok(()) } else { install::apt(&["ruby", "ruby-pg"]) }
-}
-
 #[tokio::test]
 async fn the_first_claim_of_the_manual_accepts_any_body_from_ruby() -> Result<()> {
-    spawn_blocking(install_ruby).await??;
+    spawn_blocking(|| Tool::RUBY.require()).await??;
     let statements = MANUAL.split("```").nth(1).and_then(|block| block.strip_prefix("sql\n"));
     let statements = statements.context("find the manual's first example")?;
     let env = TestEnv::new().await?;

@@ -58,7 +58,6 @@ fn wheel(sources: &Path, out: &Path) -> Result<PathBuf> {
 }
 
 fn npm_tarball(sources: &Path, out: &Path) -> Result<PathBuf> {
-    install_unless_found("npm", &["nodejs", "npm"])?;
     run_verbose(Command::new("npm").args(["ci", "--no-audit", "--no-fund"]).current_dir(sources))?;
     run_verbose(
         Command::new("npm").args(["pack", "--silent", "--pack-destination"]).arg(out).current_dir(sources),
@@ -67,8 +66,6 @@ fn npm_tarball(sources: &Path, out: &Path) -> Result<PathBuf> {
 }
 
 fn jar(sources: &Path, out: &Path) -> Result<PathBuf> {
-    install_unless_found("javac", &["default-jdk-headless"])?;
-    install_unless_found("mvn", &["maven"])?;
     let arguments = ["--quiet", "--batch-mode", "package", "-Dmaven.test.skip=true"];
     run_verbose(Command::new("mvn").args(arguments).current_dir(sources))?;
     let name = format!("postrider-{VERSION}.jar");
@@ -112,10 +109,6 @@ fn crates(root: &Path, target: &Path, out: &Path) -> Result<Vec<PathBuf>> {
     run_verbose(cargo.current_dir(root))?;
     let files = CRATES.iter().map(|name| format!("{name}-{VERSION}.crate"));
     files.map(|file| copy(&target.join("package").join(&file), &out.join(file))).collect()
-}
-
-fn install_unless_found(program: &str, packages: &[&str]) -> Result<()> {
-    if Command::new(program).arg("--version").output().is_ok() { Ok(()) } else { install::apt(packages) }
 }
 
 fn check_notices(package: &Path) -> Result<()> {

@@ -96,10 +96,7 @@ mod extended {
 
     #[tokio::test]
     async fn consumer_ignores_the_replayed_event() -> Result<()> {
-        let venv = Command::new("python3").args(["-c", "import ensurepip"]).output();
-        if !venv.is_ok_and(|output| output.status.success()) {
-            testenv::install::apt(&["python3-venv"])?;
-        }
+        testenv::install::Tool::VENV.require()?;
         let mut terminal = Terminal::open("tutorial consumer").await?;
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         std::os::unix::fs::symlink(crates, terminal.directory.folder().join("crates"))?;

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::process::{Account, Port, WorkDir};
-use testenv::{Pair, PostgresOptions, RabbitMqOptions, Sql, Worker, install};
+use testenv::{Pair, PostgresOptions, RabbitMqOptions, Sql, Worker, lack};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use xtask::workspace;
@@ -51,7 +51,7 @@ impl Fixture {
         let work_dir = WorkDir::create("shop", Account::current())?;
         copy_sources(root, work_dir.folder())?;
         let mut shell = Shell::new(work_dir.folder(), binary)?;
-        shell.install_toolchains().await?;
+        lack::require(shell.run("command -v psql").await.is_ok(), "the program psql")?;
 
         println!("Building the shop, and starting PostgreSQL and RabbitMQ.");
         let start = Pair::start(PostgresOptions::default(), RabbitMqOptions::default());
@@ -134,20 +134,6 @@ impl Shell {
         let [stdout, stderr] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
         ensure!(output.status.success(), "run this script:\n{script}\n{stdout}{stderr}");
         Ok(stdout.into_owned())
-    }
-
-    async fn install_toolchains(&self) -> Result<()> {
-        let needed = [
-            ("python3 -c 'import ensurepip'", "python3-venv"),
-            ("command -v npm", "npm"),
-            ("command -v psql", "postgresql-client"),
-        ];
-        for (check, package) in needed {
-            if self.run(check).await.is_err() {
-                install::apt(&[package])?;
-            }
-        }
-        Ok(())
     }
 
     fn command(&self, script: &str) -> Command {
