@@ -53,6 +53,23 @@ async fn check_python_monitoring(project: &Project) -> Result<()> {
     consumer.stop().await
 }
 
+/// In the checkout, the SQL files are symbolic links to a folder that the archive does not have.
+#[tokio::test]
+async fn the_python_source_archive_contains_the_sql_files() -> Result<()> {
+    let project = Project::empty(Some(Language::Python), "python-sdist").await?;
+    let script = r#"python3 -m venv .venv
+        .venv/bin/pip install --quiet build
+        .venv/bin/python -m build --outdir . "$DOCS/../crates/inbox/clients/python"
+        tar -xzf postrider-*.tar.gz
+        .venv/bin/python -m zipfile --extract postrider-*.whl wheel
+        for name in schema inbox inbox_deferred; do
+            cmp "$SQL_FILES/$name.sql" postrider-*/postrider/sql/$name.sql
+            cmp "$SQL_FILES/$name.sql" wheel/postrider/sql/$name.sql
+        done"#;
+    let _pip = Language::Python.lock().await;
+    run(project.shell(script)).await
+}
+
 #[tokio::test]
 async fn typescript() -> Result<()> {
     let project = Project::of_library(Language::TypeScript).await?.with_tables()?;
