@@ -84,7 +84,7 @@ end if;
 -- then call again. The server scans the default partition under that lock, which advance_outbox_partitions avoids.
 create or replace function postrider.create_outbox_partitions(days integer default 7, clock timestamptz default now())
 returns setof text language plpgsql security definer
-set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set search_path = pg_catalog, pg_temp set timezone = 'GMT' set datestyle = 'ISO' set lock_timeout = '50ms'
 set constraint_exclusion = on as $$
 declare
     day date;
@@ -146,7 +146,7 @@ comment on function postrider.has_expired is 'Internal: says whether the clock h
 -- before the first of them begins, so a caller that is killed cannot leave the outbox refusing current events.
 create or replace function postrider.advance_outbox_partitions() returns boolean
 language plpgsql security definer
-set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set search_path = pg_catalog, pg_temp set timezone = 'GMT' set datestyle = 'ISO' set lock_timeout = '50ms'
 set constraint_exclusion = off set row_security = off as $$
 declare
     -- The server scans this much in a few milliseconds.
@@ -227,7 +227,7 @@ create or replace function postrider.drop_outbox_partition(
     older_than interval, slot text default 'postrider', clock timestamptz default now(),
     out dropped text, out events bigint)
 language plpgsql security definer
-set search_path = pg_catalog, pg_temp set timezone = 'UTC' set datestyle = 'ISO' set lock_timeout = '50ms'
+set search_path = pg_catalog, pg_temp set timezone = 'GMT' set datestyle = 'ISO' set lock_timeout = '50ms'
 set constraint_exclusion = off set row_security = off as $$
 declare
     delivered jsonb;

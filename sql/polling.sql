@@ -338,7 +338,7 @@ comment on function postrider.number_staged is
 -- writes one event. That is why the trigger looks at the text of the current command.
 create or replace function postrider.capture() returns trigger
 language plpgsql security definer
-set search_path = pg_catalog, pg_temp set datestyle = 'ISO' set intervalstyle = 'postgres' set timezone = 'UTC'
+set search_path = pg_catalog, pg_temp set datestyle = 'ISO' set intervalstyle = 'postgres' set timezone = 'GMT'
 set extra_float_digits = 1 set bytea_output = 'hex' set lc_monetary = 'C' set quote_all_identifiers = off
 set enable_seqscan = off as $$
 declare

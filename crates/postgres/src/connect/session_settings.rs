@@ -12,7 +12,8 @@ type Pin = (&'static str, &'static str, &'static str);
 const EVERYWHERE: [Pin; 17] = [
     ("DateStyle", "ISO", "how dates are printed"),
     ("IntervalStyle", "postgres", "how intervals are printed"),
-    ("TimeZone", "UTC", "how timestamps with time zone are printed"),
+    // GMT has the same offset as UTC, and is the only name that PostgreSQL knows without the time zone files.
+    ("TimeZone", "GMT", "how timestamps with time zone are printed"),
     ("extra_float_digits", "1", "the shortest text that reads back as the same number"),
     ("bytea_output", "hex", "how bytes are printed"),
     ("lc_monetary", "C", "how money is printed"),
@@ -177,6 +178,19 @@ mod tests {
         assert!(!for_statements(Writable::ReadWrite).contains("read_only"));
         assert!(!for_replication(16).contains("transaction_timeout"));
         assert!(for_replication(17).contains("-c transaction_timeout=0"));
+    }
+
+    #[test]
+    fn the_sql_functions_pin_the_same_time_zone() {
+        let (_, zone, _) = EVERYWHERE.iter().find(|(name, ..)| *name == "TimeZone").expect("it is pinned");
+        for file in [
+            include_str!("../../../../sql/polling.sql"),
+            include_str!("../../../../sql/outbox_partitioned.sql"),
+        ] {
+            let pins = file.matches("set timezone").count();
+            assert!(pins > 0);
+            assert_eq!(file.matches(&format!("set timezone = '{zone}'")).count(), pins);
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ async fn values_are_printed_the_same_whatever_the_role_prefers() -> Result<()> {
     let env = TestEnv::ready("pinned").await?;
     env.execute(
         "alter database pinned set DateStyle = 'SQL, DMY';
-         alter database pinned set TimeZone = 'Asia/Tokyo';
+         alter database pinned set TimeZone = 'JST-9';
          alter database pinned set bytea_output = 'escape'",
     )
     .await?;

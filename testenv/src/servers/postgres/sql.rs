@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, NoTls};
+
+use crate::lack;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(60);
 
@@ -31,6 +34,20 @@ impl Sql {
             let _ = connection.await;
         });
         Ok(Self { client, _driver: driver })
+    }
+
+    /// Whether the server knows this value of a setting. Locales and time zones come from the operating system.
+    pub async fn accepts(&self, setting: &str, value: &str) -> Result<bool> {
+        match self.execute("select set_config($1, $2, true)", &[&setting, &value]).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.code() == Some(&SqlState::INVALID_PARAMETER_VALUE) => Ok(false),
+            Err(error) => Err(error).with_context(|| format!("try {setting} = {value}")),
+        }
+    }
+
+    /// Returns a [`lack::error`] unless the server knows time zones by their names.
+    pub async fn require_time_zones(&self) -> Result<()> {
+        lack::require(self.accepts("TimeZone", "Europe/Paris").await?, "the time zone files (tzdata)")
     }
 }
 

@@ -11,7 +11,7 @@ use testenv::{Postgres, PostgresOptions};
 
 /// The output settings that the relay uses in its replication session.
 const PINNED: &str = "
-    set datestyle = 'ISO'; set timezone = 'UTC'; set intervalstyle = 'postgres';
+    set datestyle = 'ISO'; set timezone = 'GMT'; set intervalstyle = 'postgres';
     set extra_float_digits = 1; set bytea_output = 'hex';";
 const MESSAGES: &str = "
     select data from pg_logical_slot_peek_binary_changes('corpus', null, null,

@@ -13,7 +13,7 @@ const PASSWORD: &str = "relay-secret";
 const SETTINGS: [(&str, &str); 26] = [
     ("DateStyle", "German"),
     ("IntervalStyle", "sql_standard"),
-    ("TimeZone", "Asia/Kathmandu"),
+    ("TimeZone", "NPT-5:45"),
     ("extra_float_digits", "-15"),
     ("bytea_output", "escape"),
     ("lc_monetary", "C.UTF-8"),
@@ -166,9 +166,13 @@ async fn check_settings(level: Level, settings: &[(&str, &str)]) -> Result<()> {
 
 /// Tests all settings together. After a failure, tests each one separately to identify the cause.
 async fn expect_no_effect(level: Level) -> Result<()> {
-    let version =
-        TestEnv::uninitialized(testenv::Scope::shared("version").await?).await?.postgres_version().await?;
+    let probe = TestEnv::uninitialized(testenv::Scope::shared("version").await?).await?;
+    let version = probe.postgres_version().await?;
+    // macOS has this locale only since version 15.
+    let has_locale = probe.scope.connect().await?.accepts("lc_numeric", "C.UTF-8").await?;
+    drop(probe);
     let mut settings = SETTINGS.to_vec();
+    settings.retain(|(_, value)| has_locale || *value != "C.UTF-8");
     if version < 19 {
         settings.push(("standard_conforming_strings", "off"));
     }

@@ -111,6 +111,7 @@ async fn rows_that_the_relay_may_have_missed_are_never_delivered() -> Result<()>
 #[tokio::test]
 async fn times_are_read_as_people_type_them() -> Result<()> {
     let env = TestEnv::new("find times").await?;
+    env.scope.connect().await?.require_time_zones().await?;
     emit(&env, "1", "placed", ", occurred_at => '2020-12-13 08:30Z'").await?;
     emit(&env, "2", "placed", ", occurred_at => now() - interval '90 minutes'").await?;
     let replay = async |since: &str| env.admin.output(&["replay", "--dry-run", "--since", since]).await;

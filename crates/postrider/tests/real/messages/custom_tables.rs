@@ -127,7 +127,7 @@ async fn columns_of_any_type_become_headers() -> Result<()> {
     let delivery = env.next_message().await?;
     assert_eq!(delivery.body, payload.as_bytes());
     assert_eq!((delivery.message_id(), &*delivery.routing_key), ("1", "so so.42"));
-    env.execute("set timezone = 'UTC'; set extra_float_digits = 1; set lc_monetary = 'C'").await?;
+    env.execute("set timezone = 'UTC0'; set extra_float_digits = 1; set lc_monetary = 'C'").await?;
     for (number, (kind, value)) in TYPES.iter().enumerate() {
         let printed = env.text(&format!("select format('%s', c{number}) from typed")).await?;
         let printed = match *kind {

@@ -18,6 +18,7 @@ async fn local_event_times_are_reported_with_a_fix_that_works() -> Result<()> {
     const REPLAY: &str = "replay --since 2h --dry-run";
     let settings = [("outbox.table", "events"), ("outbox.occurred_at", "created_at")];
     let env = TestEnv::with_tables("local times", TABLE, &settings).await?;
+    env.scope.connect().await?.require_time_zones().await?;
     let set_zone = |zone: &str| {
         format!("alter database {} set timezone = '{zone}'; set timezone = '{zone}'", env.name())
     };

@@ -8,7 +8,7 @@ use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// The trigger runs in the writer's session, whose settings must not affect the message.
 const WRITER_SETTINGS: &str =
-    "set timezone = 'Asia/Kathmandu'; set datestyle = 'German'; set bytea_output = escape;
+    "set timezone = 'NPT-5:45'; set datestyle = 'German'; set bytea_output = escape;
     set intervalstyle = iso_8601; set extra_float_digits = -10; set search_path = postrider;
     set quote_all_identifiers = on; set array_nulls = off;
     select set_config('standard_conforming_strings', 'off', false)

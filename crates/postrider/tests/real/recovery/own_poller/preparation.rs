@@ -78,10 +78,8 @@ async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<
         let mut env = with_rows("older rows", "(1, 0), (2, 0)").await?;
         if gives_up {
             // Neither a local time nor the lack of any time may make the claimed row look new.
-            env.execute(
-                "alter table events add occurred_at timestamp default (now() at time zone 'Asia/Tokyo')",
-            )
-            .await?;
+            env.execute("alter table events add occurred_at timestamp default (now() at time zone 'JST-9')")
+                .await?;
         }
         expect(&env.admin, "init", 0).await?;
         env.grant().await?;
