@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use postrider_postgres::{Admin, Error, Reason, Server};
-use testenv::{PostgresOptions, Stop};
+use testenv::{Postgres, PostgresOptions, Stop, lack};
 
 use crate::support::{RELAY, RELAY_PASSWORD, TestEnv, expect_fatal, options, receives, shared, start};
 
@@ -32,16 +32,27 @@ async fn connection_limits_are_outages() -> Result<()> {
     Ok(())
 }
 
+/// The harness sets `LANGUAGE`, which takes effect in every locale other than `C`.
+async fn switch_to_german(server: &mut Postgres) -> Result<()> {
+    let has_locale = server.connect("postgres").await?.accepts("lc_messages", "C.UTF-8").await?;
+    lack::require(has_locale, "the locale C.UTF-8")?;
+    server.configure(&[("lc_messages", "C.UTF-8")])?;
+    server.restart(Stop::Fast).await?;
+    let error = server.connect("postgres").await?.batch_execute("select 1 / 0").await.expect_err("an error");
+    let is_german = error.as_db_error().is_some_and(|error| error.message() == "Division durch Null");
+    lack::require(is_german, "a PostgreSQL server with German messages")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn the_language_of_the_messages_changes_nothing() -> Result<()> {
-    let settings = vec![("lc_messages".to_owned(), "C.UTF-8".to_owned())];
     // Use the system's server if there is one, because conda-forge builds PostgreSQL without translations.
     let bin = Some(testenv::Versions::default().postgres_bin()?);
-    let server = start(PostgresOptions { bin, settings, ..options() }).await?;
+    let mut server = start(PostgresOptions { bin, ..options() }).await?;
+    switch_to_german(&mut server).await?;
     let env = TestEnv::ready_on(&server, "german").await?;
     let login = async |url: &str| expect_fatal(Admin::connect(&Server::parse(url)?).await);
     let problem = login(&server.url(RELAY, "wrong", "german")).await?;
-    testenv::lack::require(problem.what.contains("Passwort"), "a PostgreSQL server with German messages")?;
+    assert!(problem.what.contains("Passwort"), "{}", problem.what);
     assert_eq!(problem.reason, Reason::Password);
     assert_eq!(login(&server.url(RELAY, RELAY_PASSWORD, "nowhere")).await?.reason, Reason::NoDatabase);
     for (statement, reason) in [

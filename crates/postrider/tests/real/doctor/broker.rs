@@ -1,9 +1,11 @@
 //! `doctor` findings about RabbitMQ, on a private node with the management plugin.
 
+use std::process::Command;
+
 use anyhow::{Context as _, Result, ensure};
 use testenv::authority::Validity;
 use testenv::consumer::{Queue, QueueKind};
-use testenv::{Addresses, RabbitMq, RabbitMqOptions, Scope};
+use testenv::{Addresses, RabbitMq, RabbitMqOptions, Scope, lack};
 
 use super::fixture::{Case, Doctor, PASSWORD, Renewal, fixes};
 use crate::support::TestEnv;
@@ -160,6 +162,12 @@ mod extended {
 
     #[tokio::test]
     async fn broker_problems_are_found_and_fixed() -> Result<()> {
+        // Only version 1 has this command.
+        let help = Command::new("rabbitmqadmin").args(["help", "subcommands"]).output();
+        lack::require(
+            help.is_ok_and(|output| output.status.success()),
+            "version 1 of rabbitmqadmin, which RabbitMQ's packages have only before 4.3",
+        )?;
         let options =
             RabbitMqOptions { plugins: vec!["rabbitmq_management"], tls: true, ..Default::default() };
         let broker = RabbitMq::start(options).await?;
@@ -185,7 +193,14 @@ mod extended {
 
         // From 4.1 on, a broker with a `frame_max` below 8192 accepts no connection at all.
         let small_frames = broker.ctl().eval(r#"rabbit_misc:version() < "4.1"."#).await?.trim() == "true";
-        for case in CASES.iter().filter(|case| small_frames || case.number != "PR-071") {
+        // From 4.3 on, a broker refuses a transient queue that is not exclusive.
+        let transient_queues = broker.ctl().eval(r#"rabbit_misc:version() < "4.3"."#).await?.trim() == "true";
+        let is_possible = |case: &&Case| match case.number {
+            "PR-071" => small_frames,
+            "PR-077" => transient_queues,
+            _ => true,
+        };
+        for case in CASES.iter().filter(is_possible) {
             doctor.check_case(case).await?;
         }
         certificates_and_clocks(&mut doctor, &broker).await?;

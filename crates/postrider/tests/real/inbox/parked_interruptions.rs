@@ -64,8 +64,10 @@ mod versioned {
 
         let discard = ["parked", "discard", "--id", "a", "--unmarked", "--yes", "--queue", queue.name()];
         let full_disk = File::options().write(true).open("/dev/full")?;
-        let status = Command::from(program.command(&discard)).stdout(full_disk).status().await?;
-        assert_eq!(status.code(), Some(1));
+        let child =
+            Command::from(program.command(&discard)).stdout(full_disk).stderr(Stdio::piped()).spawn()?;
+        let output = child.wait_with_output().await?;
+        assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
         expect_ids(&queue, &IDS[1..]).await
     }
 

@@ -1,6 +1,7 @@
 //! Runs the binary as a pod template describes it, in place of a kubelet.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -90,7 +91,7 @@ impl<'a> Pod<'a> {
         let (container, identity) = (&spec["containers"][0], &spec["securityContext"]);
         ensure!(container["securityContext"]["readOnlyRootFilesystem"] == true, "the root is writable");
         let (user, group) = (identity["runAsUser"].to_string(), identity["runAsGroup"].to_string());
-        let mut sandbox = Program::new(install::conda("bubblewrap")?.join("bin/bwrap"));
+        let mut sandbox = Program::new(bubblewrap()?);
         let mut add =
             |arguments: &[&str]| sandbox = arguments.iter().fold(sandbox.clone(), Program::argument);
         add(&["--unshare-user", "--uid", &user, "--gid", &group, "--cap-drop", "ALL", "--die-with-parent"]);
@@ -121,10 +122,23 @@ impl<'a> Pod<'a> {
     }
 }
 
+/// Returns the path of bubblewrap, after checking that the system lets it create a user namespace.
+fn bubblewrap() -> Result<PathBuf> {
+    let program = install::conda("bubblewrap")?.join("bin/bwrap");
+    let probe = Command::new(&program).args(["--unshare-user", "--ro-bind", "/", "/", "true"]).output()?;
+    ensure!(
+        probe.status.success(),
+        "create a user namespace, which Ubuntu 24.04 denies an ordinary user unless the sysctl \
+         kernel.apparmor_restrict_unprivileged_userns is 0: {}",
+        String::from_utf8_lossy(&probe.stderr)
+    );
+    Ok(program)
+}
+
 /// Sends SIGTERM to the binary, because bubblewrap does not pass it on, and expects a clean exit.
 pub(super) async fn terminate(relay: &mut Relay) -> Result<()> {
     let child = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", relay.pid()))?;
-    testenv::process::run(std::process::Command::new("sh").args(["-c", "kill \"$0\"", child.trim()]))?;
+    testenv::process::run(Command::new("sh").args(["-c", "kill \"$0\"", child.trim()]))?;
     let exit = relay.wait_exit(LIMIT).await?;
     ensure!(exit.success(), "{exit}; the log:\n{}", relay.log_text());
     Ok(())
