@@ -286,7 +286,8 @@ findings! {
 79 NoDeadLetters "queue_dead_letters" "note"
     "A queue lacks a dead-letter exchange or a delivery limit, so rejected messages are dropped or \
      redelivered indefinitely."
-    "`rabbitmqctl set_policy` with a dead-letter exchange"
+    "`rabbitmqctl set_policy` with a dead-letter exchange. Since RabbitMQ 4.3, a delivery limit counts a requeuing `basic.reject` \
+     but not a `basic.nack`, so consumers must use the former."
 80 QueueMembers "queue_members" "warning"
     "Members of a quorum queue are offline. Without a majority it confirms nothing."
     "Start the missing nodes."
