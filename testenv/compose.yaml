@@ -16,7 +16,7 @@ services:
       timeout: 5s
       retries: 60
   rabbitmq:
-    image: rabbitmq:4.0
+    image: rabbitmq:4.2
     container_name: postrider-test-rabbitmq
     hostname: postrider-test-rabbitmq
     # As root, the health check could create the Erlang cookie first, which the broker then cannot read.

@@ -28,7 +28,7 @@ services:
       retries: 30
 
   rabbitmq:
-    image: rabbitmq:4-management
+    image: rabbitmq:4.2-management
     # RabbitMQ names its data directory after the host, so the name must be stable.
     hostname: rabbitmq
     # As root, the health check could create the Erlang cookie first, which the broker then cannot read.

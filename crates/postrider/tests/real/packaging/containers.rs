@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use testenv::install::versions::CURRENT_RABBITMQ;
 use testenv::relay::Program;
 use yaml_rust2::{Yaml, YamlLoader};
 
@@ -107,6 +108,8 @@ fn compose_references_are_valid() {
             expect_command(&texts(&service["command"]), name);
         }
     }
+    let tested = format!("rabbitmq:{CURRENT_RABBITMQ}-management");
+    assert_eq!(compose["services"]["rabbitmq"]["image"].as_str(), Some(&*tested));
     let definitions = read("compose/definitions.json");
     serde_json::from_str::<serde_json::Value>(&definitions).expect("definitions");
 }
