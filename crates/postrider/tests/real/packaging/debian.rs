@@ -48,6 +48,19 @@ fn package_assets_exist() {
 }
 
 #[test]
+fn the_manual_links_to_installed_alert_rules_and_dashboards() {
+    const LINK: &str = "](../crates/postrider/";
+    let page = fs::read_to_string(Path::new(CRATE).join("../../docs/monitoring.md")).expect("read the page");
+    let files: Vec<_> = page.split(LINK).skip(1).filter_map(|rest| rest.split(')').next()).collect();
+    assert!(files.contains(&"dist/prometheus/postrider.rules.yml"), "{files:?}");
+    let assets = assets();
+    for file in files {
+        let linked = Path::new("/usr/share/doc/postrider/crates/postrider").join(file);
+        assert!(assets.contains(&(file.to_owned(), linked)), "the package does not install {file}");
+    }
+}
+
+#[test]
 fn unit_refers_to_installed_files() {
     let unit = fs::read_to_string(UNIT).expect("read the unit");
     let installed: Vec<PathBuf> = assets().into_iter().map(|(_, to)| to).collect();
