@@ -64,6 +64,18 @@ jobs:
       - run: cargo xtask demo --seconds 4
         working-directory: my projects
 
+  plain-cargo:
+    name: Plain cargo test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    # The image has none of the tests' servers.
+    container:
+      image: rust:1.95-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo test --locked
+
   macos:
     name: macOS
     runs-on: macos-15
@@ -98,7 +110,7 @@ jobs:
           rustup override set "$version"
       - uses: Swatinem/rust-cache@v2
       # sqlx 0.9 needs a newer Rust.
-      - run: cargo build --locked --workspace --all-targets --features postrider-inbox/sqlx,postrider-inbox/metrics-0_25
+      - run: cargo build --locked --workspace --all-targets --features all-tests,sqlx,metrics-0_25
 
   audit:
     name: Licences and advisories

@@ -19,8 +19,7 @@ pub(crate) fn run(root: &Path, arguments: &MutantsArgs) -> Result<()> {
         command.arg(format!("--file=crates/relay/src/{module}/**/*.rs"));
     }
     command.args(arguments.filter.iter().map(|filter| format!("--re={filter}")));
-    // The long simulation would multiply the time that each mutant takes.
-    command.args(["--cargo-test-arg=--", "--cargo-test-arg=--skip=extended::"]).args(&arguments.extra);
+    command.args(&arguments.extra);
     let status = command.status().context("start cargo")?;
     ensure!(status.success(), "catch every mutant ({status}); see target/mutants.out");
     Ok(())

@@ -161,7 +161,8 @@ impl Settings {
 
 /// A queue consumer. Call [`run`](Self::run) to start it.
 ///
-/// ```
+#[cfg_attr(feature = "all-tests", doc = "```")]
+#[cfg_attr(not(feature = "all-tests"), doc = "```no_run")]
 /// use std::time::Duration;
 ///
 /// use postrider_inbox::Inbox;

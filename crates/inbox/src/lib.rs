@@ -82,7 +82,8 @@
 //!
 //! Claim the message in the same transaction as its work. The verdict says whether the work is still to be done.
 //!
-//! ```
+#![cfg_attr(feature = "all-tests", doc = "```")]
+#![cfg_attr(not(feature = "all-tests"), doc = "```no_run")]
 //! use postrider_inbox::{Inbox, Message, Verdict};
 //!
 //! # async fn acknowledge() {}

@@ -1,6 +1,7 @@
 //! Writing events, claiming, committing and recording failures with sqlx 0.8.
 //!
-//! ```
+#![cfg_attr(feature = "all-tests", doc = "```")]
+#![cfg_attr(not(feature = "all-tests"), doc = "```no_run")]
 //! use postrider_inbox::{Inbox, Message, Verdict};
 //!
 //! # async fn acknowledge() {}

@@ -44,7 +44,8 @@ impl Fence {
 
 /// The inbox of one consumer, for effects outside the database. Each call is a transaction of its own.
 ///
-/// ```
+#[cfg_attr(feature = "all-tests", doc = "```")]
+#[cfg_attr(not(feature = "all-tests"), doc = "```no_run")]
 /// # use postrider_inbox::{Begun, Inbox, Message, TwoPhase};
 /// # use std::cell::Cell;
 /// # thread_local!(static SENT: Cell<u32> = Cell::new(0));

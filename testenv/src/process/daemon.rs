@@ -9,6 +9,7 @@ use tokio::net::TcpStream;
 
 use super::port::Port;
 use super::work_dir::{WorkDir, last_lines};
+use crate::install::permission;
 use crate::wait::{LIMIT, eventually};
 
 const LOG_FILE: &str = "output.log";
@@ -23,6 +24,7 @@ pub struct Daemon {
 impl Daemon {
     /// Starts `command` in `work_dir`, as the owner of that directory.
     pub fn start(mut command: Command, mut work_dir: WorkDir) -> Result<Self> {
+        permission::check_use(&command.get_program().to_string_lossy())?;
         let log = File::create(work_dir.folder().join(LOG_FILE)).context("create a log file")?;
         command.current_dir(work_dir.folder()).process_group(0);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::install::permission;
 use crate::process::account::Account;
 use crate::process::children;
 use crate::process::port::Port;
@@ -56,6 +57,7 @@ pub struct Postgres {
 impl Postgres {
     /// Creates a new cluster and starts the server.
     pub async fn start(options: PostgresOptions) -> Result<Self> {
+        permission::check_use("PostgreSQL")?;
         let bin = match &options.bin {
             Some(bin) => bin.clone(),
             None => Versions::selected()?.postgres_bin()?,
@@ -311,8 +313,7 @@ impl Postgres {
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .env("LC_ALL", "C")
-            // Tests can get German messages by setting `lc_messages = 'C.UTF-8'`, a locale that every system
-            // has.
+            // Tests can get German messages by setting `lc_messages = 'C.UTF-8'`, if the system has that locale.
             .env("LANGUAGE", "de")
             .stdin(Stdio::null());
         self.work_dir.account.run(&mut command);

@@ -89,6 +89,7 @@ pub struct RabbitMq {
 impl RabbitMq {
     /// Creates and starts a node, which takes a few seconds.
     pub async fn start(options: RabbitMqOptions) -> Result<Self> {
+        crate::install::permission::check_use("RabbitMQ")?;
         let epmd = Arc::new(Epmd::start(&options.resolve_bin()?, Account::find("rabbitmq")?).await?);
         let mut server = Self::prepare(&options, epmd, &new_cookie())?;
         server.write_configuration(&options)?;

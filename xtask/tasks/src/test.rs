@@ -6,6 +6,7 @@ pub(crate) mod compat;
 mod demo;
 mod features;
 mod libtest;
+mod plain;
 mod plan;
 mod polling;
 mod report;
@@ -26,7 +27,7 @@ use xtask::workspace;
 
 use binaries::Targets;
 use checks::Check;
-use plan::Selection;
+use plan::{Group, Selection};
 use report::Report;
 
 pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
@@ -60,7 +61,11 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
     let shared_pair = containers.as_ref().map(|containers| containers.addresses.as_path());
     if !arguments.cargo.is_empty() {
         let mut cargo = workspace::cargo();
-        cargo.args(["test", "--no-fail-fast"]).args(&arguments.cargo).current_dir(root);
+        cargo.args(["test", "--no-fail-fast"]).current_dir(root);
+        if !features::are_selected(&arguments.cargo) {
+            cargo.arg(features::argument(root)?);
+        }
+        cargo.args(&arguments.cargo);
         cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
         libtest::run_cargo_test(cargo, &report)?;
         return Ok(report.finish());
@@ -101,10 +106,12 @@ pub(crate) fn check(root: &Path) -> Result<ExitCode> {
         source: Source::Wal,
         filters: Vec::new(),
     };
-    let binaries = binaries::build(root, Targets::Serverless)?;
+    let binaries = binaries::build(root, Targets::Plain)?;
     let (checks, runtime) = ([Check::Tidy, Check::Format, Check::Clippy], Handle::current());
     let run_checks = || runtime.block_on(checks::run(root, &checks, &report));
-    workers::run(plan::jobs(&binaries, &selection, workers::count()), None, &report, run_checks);
+    let mut jobs = plan::jobs(&binaries, &selection, workers::count());
+    jobs.retain(|job| job.group == Group::Plain);
+    workers::run(jobs, None, &report, run_checks);
     Ok(report.finish())
 }
 

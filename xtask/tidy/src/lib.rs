@@ -14,6 +14,7 @@ use xtask::workspace::files;
 const TOP: &[&str] = &[
     ".cargo",
     ".ci",
+    ".config",
     ".github",
     ".clippy.toml",
     ".gitignore",
@@ -36,6 +37,8 @@ const BANNED: [(&str, &str, &str); 4] = [
     ("#[ign", "ore", "a test that does not run"),
     ("#[allow", "(", "a lint switched off without a reason"),
 ];
+/// This file has the only ignored test, which tells the user of plain `cargo test` about the other tests.
+const IGNORED_TEST: (&str, &str) = ("xtask/tasks/src/test/plain.rs", "#[ign");
 /// Manifests and the dependencies that they must not contain.
 const FORBIDDEN_DEPENDENCIES: [(&str, &str); 9] = [
     // ring is the only TLS crypto provider.
@@ -79,11 +82,14 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     let mut violations = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         for (first, second, why) in BANNED {
-            if line.contains(&format!("{first}{second}")) {
+            if line.contains(&format!("{first}{second}")) && (path, first) != IGNORED_TEST {
                 violations.push(format!("{path}:{number}: {first}{second} is {why}"));
             }
         }
     }
+    violations.extend(doctests_without_gate(text).map(|number| {
+        format!("{path}:{number}: a doctest that uses servers must be `no_run` without the feature all-tests")
+    }));
     for (manifest, word) in FORBIDDEN_DEPENDENCIES {
         let dependency = |line: &str| line.starts_with(word) || line.contains(&format!("\"{word}"));
         if path == manifest && text.lines().any(dependency) {
@@ -100,6 +106,18 @@ fn violations(path: &str, text: &str) -> Vec<String> {
     violations
 }
 
+/// The numbers of the lines on which a doctest uses the harness, although plain `cargo test` would run it.
+fn doctests_without_gate(text: &str) -> impl Iterator<Item = usize> {
+    let mut last_fence = "";
+    (1..).zip(text.lines()).filter_map(move |(number, line)| {
+        if line.contains("```") {
+            last_fence = line;
+        }
+        let is_hidden_code = ["/// #", "//! #"].iter().any(|start| line.trim_start().starts_with(start));
+        (is_hidden_code && line.contains("testenv::") && !last_fence.contains("no_run")).then_some(number)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,6 +131,8 @@ mod tests {
         check("crates/relay/src/lib.rs", "fn fine() {}", 0);
         check("README.md", concat!("cd /wo", "rk/main\n", "cd /ro", "ot/main"), 2);
         check("testenv/tests/link.rs", concat!("#[ign", "ore = \"slow\"]"), 1);
+        check("crates/inbox/src/lib.rs", "/// ```\n/// # testenv::start();", 1);
+        check("crates/inbox/src/lib.rs", "#[doc = \"```no_run\"]\n/// # testenv::start();", 0);
         check("testenv/Cargo.toml", "[package]\nname = \"testenv\"\ntokio.workspace = true", 0);
         check("testenv/Cargo.toml", "postrider-relay.workspace = true", 1);
         check("crates/relay/Cargo.toml", "description = \"no tokio\"\nserde_json.workspace = true", 0);

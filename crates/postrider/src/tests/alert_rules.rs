@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use super::pages;
 use crate::metrics::METRICS;
@@ -71,7 +70,10 @@ fn alerts_use_only_existing_metrics() {
     assert!(!known("postrider_inbox_open_nothing") && !known("postrider_nothing"));
 }
 
+#[cfg(feature = "all-tests")]
 mod extended {
+    use std::process::Command;
+
     use super::*;
 
     #[test]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
+#[cfg(feature = "all-tests")]
 pub(crate) const FAULTS: [&str; 52] = [
     "result from an earlier session",
     "broker blocked",

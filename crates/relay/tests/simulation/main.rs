@@ -22,11 +22,9 @@ mod world;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 
-use faults::FAULTS;
 use world::World;
 
 const QUICK_SEEDS: u64 = 250;
-const SEEDS: u64 = 4000;
 
 fn env_number(name: &str) -> Option<u64> {
     #[expect(clippy::disallowed_methods, reason = "configures the test, not the state machine")]
@@ -47,8 +45,12 @@ fn guarantees_hold_under_random_faults() {
     }
 }
 
+#[cfg(feature = "all-tests")]
 mod extended {
     use super::*;
+    use crate::faults::FAULTS;
+
+    const SEEDS: u64 = 4000;
 
     #[test]
     fn many_seeds_keep_the_guarantees_and_cover_every_fault() {

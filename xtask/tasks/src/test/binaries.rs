@@ -8,11 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use xtask::workspace;
 
+use super::{features, plain};
+
 /// The binaries whose tests all belong to the second tier.
 pub(super) const SECOND_TIER: [&str; 2] = ["clients", "extended"];
-
-/// The integration test targets that need no server. Unit tests never do.
-const SERVERLESS: [&str; 2] = [SIMULATION, "tls"];
 
 /// The only target that is built in the profile `test`, which optimises the state machine.
 const SIMULATION: &str = "simulation";
@@ -20,7 +19,8 @@ const SIMULATION: &str = "simulation";
 /// Which test binaries to build.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Targets {
-    Serverless,
+    /// Those that plain `cargo test` builds.
+    Plain,
     FirstTier,
     All,
 }
@@ -32,6 +32,8 @@ pub(super) struct TestBinary {
     pub(super) package: String,
     /// The name of the integration test target, or `unit` for the tests under `src/`.
     pub(super) target: String,
+    /// Whether plain `cargo test` builds the target.
+    pub(super) is_plain: bool,
     pub(super) tests: Vec<String>,
     pub(super) executable: PathBuf,
     pub(super) package_dir: PathBuf,
@@ -39,13 +41,8 @@ pub(super) struct TestBinary {
 
 /// Builds the test binaries. Except for the simulation, they reuse what the demo and other commands have built.
 pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
-    let mut names = integration_tests(root)?;
+    let mut names = integration_tests(root, targets)?;
     names.remove(SIMULATION);
-    names.retain(|name| match targets {
-        Targets::Serverless => SERVERLESS.contains(&name.as_str()),
-        Targets::FirstTier => !SECOND_TIER.contains(&name.as_str()),
-        Targets::All => true,
-    });
     let mut arguments = vec!["--profile=dev", "--lib", "--bins"];
     arguments.extend(names.iter().flat_map(|name| ["--test", name]));
     let mut binaries = compile(root, &arguments)?;
@@ -56,7 +53,7 @@ pub(super) fn build(root: &Path, targets: Targets) -> Result<Vec<TestBinary>> {
 /// Builds the targets that `arguments` select, and lists their tests.
 pub(super) fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>> {
     let mut cargo = workspace::cargo();
-    cargo.args(["test", "--workspace", super::features::argument(), "--no-run"]).args(arguments);
+    cargo.args(["test", "--workspace", &features::argument(root)?, "--no-run"]).args(arguments);
     cargo.arg("--message-format=json-render-diagnostics");
     let output = cargo.current_dir(root).stderr(Stdio::inherit()).output().context("start cargo")?;
     ensure!(output.status.success(), "build the tests");
@@ -72,12 +69,16 @@ pub(super) fn compile(root: &Path, arguments: &[&str]) -> Result<Vec<TestBinary>
     Ok(binaries)
 }
 
-/// The names of the workspace's integration test targets.
-fn integration_tests(root: &Path) -> Result<BTreeSet<String>> {
+/// The names of the selected integration test targets.
+fn integration_tests(root: &Path, selected: Targets) -> Result<BTreeSet<String>> {
     let metadata = workspace::metadata(root)?;
     let packages = metadata["packages"].as_array().context("find the packages")?;
     let targets = packages.iter().filter_map(|package| package["targets"].as_array()).flatten();
-    let tests = targets.filter(|target| target["kind"][0] == "test");
+    let tests = targets.filter(|target| target["kind"][0] == "test").filter(|target| match selected {
+        Targets::Plain => plain::has_target(target),
+        Targets::FirstTier => !SECOND_TIER.iter().any(|name| target["name"] == *name),
+        Targets::All => true,
+    });
     Ok(tests.filter_map(|target| target["name"].as_str()).map(str::to_owned).collect())
 }
 
@@ -88,6 +89,7 @@ impl TestBinary {
         Some(Self {
             package: package_dir.file_name()?.to_str()?.to_owned(),
             target: if target["kind"][0] == "test" { target["name"].as_str()? } else { "unit" }.to_owned(),
+            is_plain: plain::has_target(target),
             tests: Vec::new(),
             executable: message["executable"].as_str()?.into(),
             package_dir: package_dir.to_owned(),
@@ -99,6 +101,11 @@ impl TestBinary {
         ensure!(output.status.success(), "list the tests of {}", self.executable.display());
         let listing = String::from_utf8_lossy(&output.stdout);
         Ok(listing.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
+
+    /// The name of one of the binary's tests within the workspace.
+    pub(super) fn label(&self, test: &str) -> String {
+        format!("{}/{} {test}", self.package, self.target)
     }
 
     /// A command that runs the binary in its package's directory, as Cargo does.

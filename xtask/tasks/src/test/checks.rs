@@ -89,8 +89,9 @@ impl Check {
     }
 
     async fn run(self, root: &Path, report: &Report) -> Result<()> {
+        let features = super::features::argument(root)?;
         let cargo = |arguments: &str| {
-            let arguments = arguments.replace("FEATURES", super::features::argument());
+            let arguments = arguments.replace("FEATURES", &features);
             let mut cargo = workspace::cargo();
             cargo.arg("--quiet").args(arguments.split(' ')).current_dir(root);
             cargo

@@ -13,6 +13,7 @@ use testenv::install::{FIRST_TIER, versions};
 use testenv::servers::economy;
 use testenv::{Source, Versions, pair};
 
+use super::plain;
 use super::plan::{Group, Job};
 use super::report::Report;
 
@@ -40,16 +41,35 @@ pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report
     command.env(economy::VARIABLE, std::env::var_os(economy::VARIABLE).unwrap_or_else(|| "1".into()));
     let source = if job.group == Group::Polling { Source::Polling } else { Source::Wal };
     command.env(Source::VARIABLE, source.to_string());
-    if job.group == Group::FirstTier {
+    if matches!(job.group, Group::Plain | Group::FirstTier) {
         // Some tests read libpq's files in the home directory. The other tiers need it for their package managers.
-        command.env("HOME", "/nonexistent");
+        hide_home(&mut command);
     }
     if job.group == Group::CurrentServers {
         command.env(versions::VARIABLE, "current").env_remove(pair::SHARED);
     } else if job.group == Group::FirstTier && Versions::selected().ok() == Some(Versions::default()) {
         command.env(FIRST_TIER, "1");
     }
-    run_json(command, job, report);
+    if job.group != Group::Plain {
+        return run_json(command, job, report);
+    }
+    match plain::Environment::create() {
+        Ok(environment) => {
+            environment.apply(&mut command);
+            run_json(command, job, report);
+        }
+        Err(error) => report.fail(&job.label("(process)"), &format!("failed to {error:#}")),
+    }
+}
+
+/// Cargo keeps its directory. Only rustup exports `CARGO_HOME`, and without it Cargo looks in the home directory.
+fn hide_home(command: &mut Command) {
+    if std::env::var_os("CARGO_HOME").is_none()
+        && let Some(home) = std::env::home_dir()
+    {
+        command.env("CARGO_HOME", home.join(".cargo"));
+    }
+    command.env("HOME", "/nonexistent");
 }
 
 fn run_json(command: Command, job: &Job<'_>, report: &Report) {

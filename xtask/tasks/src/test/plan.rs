@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use testenv::Source;
 
 use super::binaries::{SECOND_TIER, TestBinary};
-use super::{polling, weekly};
+use super::{plain, polling, weekly};
 
 /// This number divided by the number of workers is the highest cost of a job. A larger job would still be running after
 /// the other workers have finished, and smaller ones would spend too much time on starting servers.
@@ -47,6 +47,8 @@ impl Selection {
 /// The part of the suite that a job belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Group {
+    /// The tests that plain `cargo test` also runs.
+    Plain,
     FirstTier,
     SecondTier,
     /// The second tier's repetition of version-sensitive tests.
@@ -69,9 +71,9 @@ impl Job<'_> {
         let suffix = match self.group {
             Group::CurrentServers => " [current servers]",
             Group::Polling => " [polling]",
-            Group::FirstTier | Group::SecondTier => "",
+            Group::Plain | Group::FirstTier | Group::SecondTier => "",
         };
-        format!("{}/{} {test}{suffix}", self.binary.package, self.binary.target)
+        self.binary.label(test) + suffix
     }
 
     /// The sum of the tests' typical durations in seconds. It is used only to divide and to order the jobs.
@@ -97,7 +99,13 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection, worker
             let extended = is_in("extended") || SECOND_TIER.contains(&binary.target.as_str());
             let faults = is_in("faults");
             let wal = selection.source == Source::Wal;
-            let own = if extended { Group::SecondTier } else { Group::FirstTier };
+            let own = if binary.is_plain && !plain::is_in_gated_module(&binary.label(test)) {
+                Group::Plain
+            } else if extended {
+                Group::SecondTier
+            } else {
+                Group::FirstTier
+            };
             let polled =
                 if wal { polling::is_in_second_tier(binary, test) } else { polling::is_shared(binary, test) };
             for (group, applies, is_second) in [
@@ -242,6 +250,29 @@ mod tests {
             );
         }
         assert!(weekly::check_list(&all_labels(&binaries)).is_err());
+    }
+
+    #[test]
+    fn a_test_without_a_gate_runs_as_with_plain_cargo() {
+        let binaries = [TestBinary {
+            package: "relay".to_owned(),
+            target: "simulation".to_owned(),
+            is_plain: true,
+            tests: ["a", "extended::gated", "m::extended::b"].map(str::to_owned).into(),
+            ..TestBinary::default()
+        }];
+        let selection = Selection {
+            first_tier: true,
+            second_tier: true,
+            weekly: true,
+            repeat_versioned: true,
+            source: Source::Wal,
+            filters: Vec::new(),
+        };
+        let planned: BTreeMap<_, _> =
+            jobs(&binaries, &selection, 3).into_iter().map(|job| (job.group, job.tests)).collect();
+        assert_eq!(planned[&Group::Plain], ["a", "m::extended::b"]);
+        assert_eq!(planned[&Group::SecondTier], ["extended::gated"]);
     }
 
     #[test]

@@ -134,6 +134,7 @@ pub(crate) fn client_config(settings: &Settings, host: &Host) -> Config {
 }
 
 #[cfg(test)]
+#[cfg(feature = "all-tests")]
 mod tests {
     use anyhow::{Context as _, Result};
 

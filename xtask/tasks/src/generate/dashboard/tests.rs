@@ -1,18 +1,9 @@
 //! Checks that the committed dashboard is up to date and that its queries are valid.
 
-use std::fmt::Write as _;
-use std::process::Command;
-
 use super::*;
 
 fn root() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
-
-fn expressions(dashboard: &Value) -> Vec<String> {
-    let panels = dashboard["panels"].as_array().expect("panels");
-    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
-    targets.map(|target| target["expr"].as_str().expect("an expression").to_owned()).collect()
 }
 
 #[test]
@@ -22,8 +13,18 @@ fn the_committed_dashboard_is_up_to_date() {
     assert!(file == dashboard(&root()).expect("a dashboard"), "run `cargo xtask dashboard`");
 }
 
+#[cfg(feature = "all-tests")]
 mod extended {
+    use std::fmt::Write as _;
+    use std::process::Command;
+
     use super::*;
+
+    fn expressions(dashboard: &Value) -> Vec<String> {
+        let panels = dashboard["panels"].as_array().expect("panels");
+        let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+        targets.map(|target| target["expr"].as_str().expect("an expression").to_owned()).collect()
+    }
 
     #[test]
     fn every_metric_is_shown_and_every_query_parses() {
