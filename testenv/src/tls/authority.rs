@@ -1,6 +1,6 @@
 //! Issues certificates and keys for TLS tests.
 //!
-//! Keys come from the `openssl` command, which supports every algorithm and encoding needed here and is
+//! Most keys come from the `openssl` command, which supports every algorithm and encoding needed here and is
 //! installed with the PostgreSQL packages.
 
 use std::io::Write as _;
@@ -130,7 +130,9 @@ impl Authority {
 
 /// Creates a self-signed server certificate with `CA:TRUE`, as `openssl req -x509` does.
 pub fn signed_by_itself(names: &[&str]) -> Result<Identity> {
-    let (pair, key) = make_key(KeyKind::P256)?;
+    // Plain `cargo test` calls this function, so the key must not come from `openssl`.
+    let pair = KeyPair::generate().context("generate a key")?;
+    let key = pair.serialize_pem();
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
     let mut params = CertificateParams::new(names).context("name the certificate")?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -10,7 +10,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use xtask::workspace;
 
 use metric::{Metric, read};
 use panel::{Panel, Unit};
@@ -209,10 +208,15 @@ pub(crate) fn write(root: &Path, check: bool) -> Result<()> {
 }
 
 fn metrics(root: &Path) -> Result<Vec<Metric>> {
-    let is_manual = |path: &&String| Path::new(path).extension().is_some_and(|extension| extension == "md");
+    let mut pages = Vec::new();
+    for entry in root.join("docs").read_dir().context("list the manual's pages")? {
+        pages.push(entry?.path());
+    }
+    pages.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.sort();
     let mut metrics = Vec::new();
-    for page in workspace::files(root)?.iter().filter(is_manual) {
-        let text = std::fs::read_to_string(root.join(page)).with_context(|| format!("read {page}"))?;
+    for page in pages {
+        let text = std::fs::read_to_string(&page).with_context(|| format!("read {}", page.display()))?;
         metrics.extend(read(&text));
     }
     metrics.sort_by(|a, b| a.name.cmp(&b.name));
