@@ -97,7 +97,7 @@ async fn handshake(settings: &TlsSettings, acceptor: &TlsAcceptor, name: &str) -
 }
 
 fn settings(mode: &str, root: Option<&str>) -> TlsSettings {
-    Settings::parse(&format!("user=u sslmode={mode} sslrootcert='{}'", root.unwrap_or_default()))
+    Settings::parse_isolated(&format!("user=u sslmode={mode} sslrootcert='{}'", root.unwrap_or_default()))
         .expect("valid settings")
         .tls
 }

@@ -33,6 +33,12 @@ impl Settings {
         })
     }
 
+    /// Like [`Self::parse`], but ignores the user's variables and home directory. Tests use it.
+    #[doc(hidden)]
+    pub fn parse_isolated(text: &str) -> Result<Self, UrlError> {
+        Self::parse_in(text, &|name| (name == "HOME").then(|| "/nonexistent".to_owned()))
+    }
+
     fn parse_in(text: &str, env: Environment<'_>) -> Result<Self, UrlError> {
         let home = env("HOME").map(PathBuf::from).or_else(|| Some(account()?.home));
         let mut parameters = Parameters::default();

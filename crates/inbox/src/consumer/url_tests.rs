@@ -50,7 +50,7 @@ fn accepted<T>(kind: &str, parse: impl Fn(&str) -> Result<T, String>) -> Vec<(Va
 #[test]
 fn database_urls_have_the_common_meaning() {
     for (case, settings) in
-        accepted("postgres", |url| Settings::parse(url).map_err(|error| error.to_string()))
+        accepted("postgres", |url| Settings::parse_isolated(url).map_err(|error| error.to_string()))
     {
         let configs: Vec<_> = settings.hosts.iter().map(|host| client_config(&settings, host)).collect();
         let hosts = configs.iter().map(|config| match &config.get_hosts()[0] {
