@@ -9,7 +9,7 @@ pub(crate) async fn run() -> Result<()> {
     let work_dir = WorkDir::create("servers", Account::current())?;
     let addresses = work_dir.folder().join("addresses.json");
     servers.addresses().write(&addresses)?;
-    println!("export {}={}", pair::SHARED, addresses.display());
+    println!("export {}={}", pair::SHARED, shlex::try_quote(&addresses.to_string_lossy())?);
     eprintln!("Run that line in the shell in which you run the tests. Press Ctrl-C to stop the servers.");
     tokio::signal::ctrl_c().await.context("wait for Ctrl-C")
 }
