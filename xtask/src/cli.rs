@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-pub use bench::{BenchArgs, HttpLoadArgs, Other, PublisherArgs};
+pub use bench::{BenchArgs, HttpLoadArgs, Other, PollerArgs, PollerKind, PublisherArgs};
 pub use checks::{CompatArgs, FuzzArgs, MutantsArgs, TestArgs};
 pub use dist::{DistArgs, Part};
 pub use scenarios::{ChaosArgs, DemoArgs, FailoverArgs, InteropArgs, ModelArgs};
@@ -118,6 +118,9 @@ pub enum Task {
     /// Publish an outbox without the relay, as the baseline of `bench`
     #[command(hide = true)]
     BenchPublisher(PublisherArgs),
+    /// Publish an outbox with a home-made poller, for `bench --against poller`
+    #[command(hide = true)]
+    BenchPoller(PollerArgs),
 }
 
 /// Prints the error of a failed command, and returns the exit code of the process.

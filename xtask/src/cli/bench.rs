@@ -30,7 +30,7 @@ pub struct BenchArgs {
     /// Measure the cost of exporting a span for every event instead
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "polling", "waiting", "against"])]
     pub traces: bool,
-    /// Events per second for the latency runs; --polling and --waiting use the last
+    /// Events per second for the latency runs; --polling and --waiting use the last, and --against poller the first
     #[arg(long, default_value = "200,1000", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: Vec<u32>,
     /// Duration of a latency run [default: 20, or 5 with --quick]
@@ -48,7 +48,7 @@ pub struct BenchArgs {
     /// Run only the cases whose title contains this word, or `steady` for latency; can be repeated
     #[arg(long, value_name = "WORD")]
     pub only: Vec<String>,
-    /// Compare messages and throughput with another program, instead of measuring latency and kills
+    /// Compare with another program instead
     #[arg(long, value_name = "PROGRAM")]
     pub against: Option<Other>,
     /// Install missing packages without asking
@@ -59,8 +59,10 @@ pub struct BenchArgs {
 /// Other outbox relays to compare with.
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub enum Other {
-    /// Debezium's engine with its outbox event router; it needs Java and Maven
+    /// Messages and throughput of Debezium's engine with its outbox event router; it needs Java and Maven
     Debezium,
+    /// Throughput, latency, database load and duplicates of a home-made poller; --only takes `backlog`, `steady` or `kills`
+    Poller,
 }
 
 impl BenchArgs {
@@ -107,4 +109,29 @@ pub struct PublisherArgs {
     /// Maximum number of unconfirmed messages when no rate is set
     #[arg(long)]
     pub out: Option<usize>,
+}
+
+/// The arguments of `cargo xtask bench-poller`.
+#[derive(clap::Args)]
+pub struct PollerArgs {
+    /// The URL of the database whose outbox is published
+    #[arg(long)]
+    pub postgres: String,
+    /// The URL of the broker
+    #[arg(long)]
+    pub rabbitmq: String,
+    /// How the poller works
+    #[arg(long)]
+    pub kind: PollerKind,
+}
+
+/// The designs of a home-made poller.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum PollerKind {
+    /// One worker that keeps the order of each aggregate, and polls at an interval
+    Ordered,
+    /// The same, but it waits for a notification from a trigger
+    Notified,
+    /// Four workers that keep no order
+    Unordered,
 }

@@ -3,14 +3,18 @@
 //! A measurement fails if it loses an event or delivers an unexpected duplicate.
 
 mod backlog;
+mod child;
 mod compare;
 mod depth;
 mod env;
 pub(crate) mod http_load;
 mod pace;
+pub(crate) mod poller;
+mod poller_comparison;
 mod polling;
 pub(crate) mod publisher;
 mod quantile;
+mod session_cpu;
 mod steady;
 mod table;
 mod throughput;
@@ -60,6 +64,12 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
         let steady = steady_loads(&arguments).last().context("choose a rate")?;
         return waiting::measure(&env, &arguments.waiting, steady, |title| arguments.selects(title)).await;
     }
+    if matches!(arguments.against, Some(Other::Poller)) {
+        env.set_rtt_ms(arguments.rtt[0])?;
+        let steady = steady_loads(&arguments).next().context("choose a rate")?;
+        return poller_comparison::compare(&env, events, steady, runs, |title| arguments.selects(title))
+            .await;
+    }
     let rows = drain_all(&mut env, &arguments).await?;
     if !rows.is_empty() {
         println!("\n{machine}; runs per measurement: {runs}\n");
@@ -80,7 +90,7 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
 async fn drain_all(env: &mut BenchEnv, arguments: &BenchArgs) -> Result<Vec<table::Row>> {
     let mut comparison = match arguments.against {
         Some(Other::Debezium) => Comparison::prepare().await?,
-        None => None,
+        Some(Other::Poller) | None => None,
     };
     if let Some(comparison) = comparison.as_ref().filter(|_| arguments.selects("messages")) {
         comparison.messages(env).await?;
@@ -115,6 +125,10 @@ pub(crate) async fn smoke() -> Result<()> {
     throughput::drain(&env, "smoke", &case, 1, true).await.context("run the throughput benchmark")?;
     let steady = Steady { rate: 200, seconds: 1, allow_overrun: true };
     steady.measure(&env, 1, false).await.context("run the latency benchmark")?;
+    let is_backlog = |title: &str| title.starts_with("backlog") && title.ends_with("10,000 aggregates");
+    poller_comparison::compare(&env, case.events, steady, 1, is_backlog)
+        .await
+        .context("compare with a poller")?;
     polling::compare(&env, case, steady, 1, None).await.context("compare the sources")
 }
 

@@ -56,6 +56,7 @@ async fn run(task: Task) -> Result<ExitCode> {
         Task::Alerts(_) => alerts::run(root).await?,
         Task::Dashboard { schema } => dashboard::write(root, schema)?,
         Task::Bench(arguments) => bench::run(arguments).await?,
+        Task::BenchPoller(arguments) => bench::poller::run(arguments).await?,
         Task::BenchPublisher(arguments) => bench::publisher::run(arguments).await?,
         Task::Demo(_)
         | Task::Install(_)

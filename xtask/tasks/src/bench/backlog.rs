@@ -18,6 +18,10 @@ const LIMIT: Duration = Duration::from_secs(1800);
 pub(super) const OUTBOX: &str =
     "postrider.outbox (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
     select 'order', aggregate, 'placed', payload, n";
+/// The same for the poller's table.
+pub(super) const POLLER_OUTBOX: &str =
+    "public.outbox (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
+    select 'order', aggregate, 'placed', payload, n";
 /// The same for Debezium's table.
 pub(super) const DEBEZIUM_OUTBOX: &str =
     "public.outbox select gen_random_uuid(), 'order', aggregate, 'placed', payload::jsonb";

@@ -39,6 +39,14 @@ impl Depth {
         Ok(queue.context("inspect the queue")?.message_count())
     }
 
+    /// How many more messages than `events` the queue holds. Fails if it holds fewer.
+    pub(super) async fn duplicates(&self, events: u32) -> Result<u32> {
+        let count = self.count().await?;
+        count
+            .checked_sub(events)
+            .with_context(|| format!("validate the run: {count} messages of {events} events"))
+    }
+
     /// Waits for `events` messages and returns messages per second, which excludes the publisher's startup.
     pub(super) async fn fill(&self, events: u32) -> Result<f64> {
         self.fill_since(self.first_arrival().await?, events).await

@@ -1,6 +1,5 @@
 //! `--polling`: measures the polling source beside the WAL source, on the same servers.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +13,7 @@ use super::depth::Depth;
 use super::env::{BenchEnv, wal_position};
 use super::pace::Steady;
 use super::quantile::Latency;
+use super::session_cpu::SessionCpu;
 use super::table;
 
 const DATABASE: &str = "source";
@@ -162,12 +162,13 @@ async fn idle(env: &BenchEnv, program: &Program, period: Duration) -> Result<Idl
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
     sleep(SETTLE).await;
-    let (cpu, count, wal) = (SessionCpu::read(&sql).await?, transactions().await?, wal_position(&sql).await?);
+    let (cpu, count, wal) =
+        (SessionCpu::read(&sql, DATABASE).await?, transactions().await?, wal_position(&sql).await?);
     let started = Instant::now();
     sleep(period).await;
     let seconds = started.elapsed().as_secs_f64();
     let idle = Idle {
-        cpu_ms: cpu.used_since(&sql).await?.as_secs_f64() * 1e3 / seconds,
+        cpu_ms: SessionCpu::read(&sql, DATABASE).await?.since(&cpu).as_secs_f64() * 1e3 / seconds,
         transactions: (transactions().await? - count) / seconds,
         wal_bytes: (wal_position(&sql).await? - wal) / seconds,
     };
@@ -180,11 +181,11 @@ async fn drain(env: &BenchEnv, sql: &Sql, program: &Program, case: Case) -> Resu
     let queue = env.queue(case.queue).await?;
     let depth = Depth::open(queue.url(), queue.name()).await?;
     env.wait_idle().await?;
-    let cpu = SessionCpu::read(sql).await?;
+    let cpu = SessionCpu::read(sql, DATABASE).await?;
     let relay = program.run()?;
     let filled = depth.fill(case.events).await;
     let events_per_s = filled.with_context(|| format!("the relay's log:\n{}", relay.log_text()))?;
-    let (usage, database) = (relay.usage()?, cpu.used_since(sql).await?);
+    let (usage, database) = (relay.usage()?, SessionCpu::read(sql, DATABASE).await?.since(&cpu));
     stop(relay).await?;
     let count = depth.count().await?;
     ensure!(count == case.events, "validate the run: {count} messages of {} events", case.events);
@@ -202,29 +203,4 @@ async fn stop(mut relay: Relay) -> Result<()> {
     let exit = relay.terminate(LIMIT).await?;
     ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
     Ok(())
-}
-
-/// The CPU time of the database's sessions in nanoseconds, by process id. Vacuum is not included.
-struct SessionCpu(HashMap<i32, u64>);
-
-impl SessionCpu {
-    async fn read(sql: &Sql) -> Result<Self> {
-        let query = "select pid from pg_stat_activity
-                      where datname = $1 and backend_type in ('client backend', 'walsender')";
-        let sessions = sql.query(query, &[&DATABASE]).await.context("list the sessions")?;
-        // `/proc/PID/stat` counts in steps of 10 ms, which is too coarse for an idle session.
-        let read = |pid: i32| {
-            let text = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
-            Some((pid, text.split(' ').next()?.parse().ok()?))
-        };
-        let times: HashMap<_, _> = sessions.iter().filter_map(|row| read(row.get(0))).collect();
-        ensure!(!times.is_empty(), "read the sessions' CPU time from /proc/PID/schedstat");
-        Ok(Self(times))
-    }
-
-    async fn used_since(&self, sql: &Sql) -> Result<Duration> {
-        let now = Self::read(sql).await?.0;
-        let used = now.iter().map(|(pid, time)| time.saturating_sub(*self.0.get(pid).unwrap_or(&0)));
-        Ok(Duration::from_nanos(used.sum()))
-    }
 }

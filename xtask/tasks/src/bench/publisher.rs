@@ -4,7 +4,6 @@
 //! and limits the number of unconfirmed messages. It loads the outbox table into memory before the
 //! measurement starts.
 
-mod child;
 mod message;
 
 use std::future::poll_fn;
@@ -25,7 +24,6 @@ use xtask::cli::PublisherArgs;
 use super::env::EXCHANGE;
 use super::pace::{Steady, WARM_UP};
 use super::quantile::Latency;
-pub(super) use child::Child;
 use message::Message;
 
 const LANES: usize = 8;
@@ -57,7 +55,8 @@ pub(crate) async fn run(arguments: PublisherArgs) -> Result<()> {
     stdin().read_to_end(&mut Vec::new()).context("wait for the end").map(drop)
 }
 
-async fn open(url: &str, count: usize) -> Result<(Connection, Vec<Channel>)> {
+/// Opens `count` channels with confirms.
+pub(super) async fn open(url: &str, count: usize) -> Result<(Connection, Vec<Channel>)> {
     let connection = Connection::connect(url, ConnectionProperties::default()).await.context("connect")?;
     let mut lanes = Vec::new();
     for _ in 0..count {
@@ -86,7 +85,7 @@ async fn drain(mut lanes: Vec<Channel>, messages: Vec<Message>, out: usize) -> R
             loop {
                 let at = next.fetch_add(window, Ordering::Relaxed);
                 let Some(rest) = messages.get(at..).filter(|rest| !rest.is_empty()) else { return Ok(()) };
-                publish_all(&lane, &rest[..window.min(rest.len())]).await?;
+                publish_all(rest.iter().take(window).map(|message| publish(&lane, message))).await?;
             }
         });
     }
@@ -97,16 +96,18 @@ async fn drain(mut lanes: Vec<Channel>, messages: Vec<Message>, out: usize) -> R
 }
 
 /// Publishes a window, and waits for all its confirms.
-async fn publish_all(lane: &Channel, messages: &[Message]) -> Result<()> {
-    let mut publishing = Vec::with_capacity(messages.len());
-    for message in messages {
-        let mut publish = Box::pin(publish(lane, message));
+pub(super) async fn publish_all(
+    publishes: impl ExactSizeIterator<Item = impl Future<Output = lapin::Result<PublisherConfirm>>>,
+) -> Result<()> {
+    let mut publishing = Vec::with_capacity(publishes.len());
+    for publish in publishes {
+        let mut publish = Box::pin(publish);
         // The first poll enqueues the message in order. Awaiting each write would cost a thread switch per
         // message.
         let begun = poll_fn(|cx| Poll::Ready(publish.as_mut().poll(cx))).await;
         publishing.push((publish, begun));
     }
-    let mut confirms = Vec::with_capacity(messages.len());
+    let mut confirms = Vec::with_capacity(publishing.len());
     for (publish, begun) in publishing {
         confirms.push(match begun {
             Poll::Ready(confirm) => confirm?,

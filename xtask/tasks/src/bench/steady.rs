@@ -12,9 +12,9 @@ use testenv::relay::{Program, Relay};
 use tokio::time::sleep;
 
 use super::backlog::{Case, OUTBOX};
+use super::child::Child;
 use super::env::{BenchEnv, EXCHANGE, QUEUE};
 use super::pace::{Steady, WARM_UP};
-use super::publisher::Child;
 use super::quantile::Latency;
 use writer::{Writer, Written};
 
@@ -47,6 +47,17 @@ pub(super) struct Relayed {
     pub(super) sent: Latency,
 }
 
+/// What [`Steady::observe`] has seen.
+pub(super) struct Observed<T> {
+    /// The samples after the warm-up and at the end.
+    pub(super) before: T,
+    pub(super) after: T,
+    /// See [`Relayed::answered`].
+    pub(super) answered: Latency,
+    /// See [`Relayed::sent`].
+    pub(super) sent: Latency,
+}
+
 impl Steady {
     /// Takes each measurement `runs` times. With `skew`, also measures beside a busy aggregate.
     pub(super) async fn measure(self, env: &BenchEnv, runs: u32, skew: bool) -> Result<Vec<Run>> {
@@ -75,8 +86,8 @@ impl Steady {
     async fn publisher(self, env: &BenchEnv, writer: Option<&str>) -> Result<Latency> {
         let (queue, consumer) = start_consuming(env).await?;
         let options = [format!("--rate={}", self.rate), format!("--seconds={}", self.seconds)];
-        let mut child = Child::start(env, DATABASE, &options).await?;
-        let writer = writer.map(|url| Writer::start(url, self.rate));
+        let mut child = Child::publisher(env, DATABASE, &options).await?;
+        let writer = writer.map(|url| Writer::start(url, "postrider.outbox", self.rate));
         child.go().await?;
         let latency = Latency::from_line(&child.done().await?)?;
         child.end().await?;
@@ -95,7 +106,7 @@ impl Steady {
         url: &str,
         busy_events: u32,
     ) -> Result<Relayed> {
-        let (queue, consumer) = start_consuming(env).await?;
+        let consuming = start_consuming(env).await?;
         let mut relay = program.run()?;
         relay.wait_ready(LIMIT).await?;
         let busy = format!(
@@ -103,17 +114,37 @@ impl Steady {
                from generate_series(1, {busy_events}) n, (values ('busy', json '0')) event (aggregate, payload)"
         );
         Sql::connect(url).await?.batch_execute(&busy).await.context("write the busy aggregate")?;
-        let began = Instant::now();
-        let writer = Writer::start(url, self.rate);
-        sleep(WARM_UP).await;
-        let before = Scrape::of(&relay).await?;
-        sleep(Duration::from_secs(self.seconds.into())).await;
-        let after = Scrape::of(&relay).await?;
-        let written = writer.stop(self.least()).await?;
-        self.kept_up(&written)?;
-        let arrived = finish_consuming(queue, consumer, written.len() + busy_events as usize).await?;
+        let scrape = async || Scrape::of(&relay).await;
+        let Observed { before, after, answered, sent } =
+            self.observe(consuming, url, "postrider.outbox", busy_events, scrape).await?;
         let exit = relay.terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
+        Ok(Relayed {
+            delivery: after.latency_since(&before, "postrider_delivery_seconds")?,
+            publish: after.latency_since(&before, "postrider_publish_seconds")?,
+            answered,
+            sent,
+        })
+    }
+
+    /// Writes events to `table`, and waits until the consumer has them and `other_events` more.
+    pub(super) async fn observe<T>(
+        self,
+        (queue, consumer): (Queue, Consumer),
+        url: &str,
+        table: &'static str,
+        other_events: u32,
+        sample: impl AsyncFn() -> Result<T>,
+    ) -> Result<Observed<T>> {
+        let began = Instant::now();
+        let writer = Writer::start(url, table, self.rate);
+        sleep(WARM_UP).await;
+        let before = sample().await?;
+        sleep(Duration::from_secs(self.seconds.into())).await;
+        let after = sample().await?;
+        let written = writer.stop(self.least()).await?;
+        self.kept_up(&written)?;
+        let arrived = finish_consuming(queue, consumer, written.len() + other_events as usize).await?;
 
         let arrived: HashMap<&str, Instant> =
             arrived.iter().map(|delivery| (delivery.message_id(), delivery.arrived)).collect();
@@ -125,9 +156,9 @@ impl Steady {
             });
             Latency::of(took.collect::<Result<_>>()?)
         };
-        Ok(Relayed {
-            delivery: after.latency_since(&before, "postrider_delivery_seconds")?,
-            publish: after.latency_since(&before, "postrider_publish_seconds")?,
+        Ok(Observed {
+            before,
+            after,
             answered: from(|written| written.answered)?,
             sent: from(|written| written.sent)?,
         })
@@ -150,7 +181,7 @@ impl Steady {
 }
 
 /// The consumer is as far from the broker as the publisher, so a delivery travels as long as a confirm.
-async fn start_consuming(env: &BenchEnv) -> Result<(Queue, Consumer)> {
+pub(super) async fn start_consuming(env: &BenchEnv) -> Result<(Queue, Consumer)> {
     let queue = Queue::bound(&env.broker_url(), QUEUE, QueueKind::Quorum, EXCHANGE).await?;
     let consumer = Consumer::start(&queue).await?;
     env.wait_idle().await?;

@@ -14,15 +14,15 @@ use tokio::time::sleep;
 use tokio_postgres::types::PgLsn;
 
 use super::backlog::{Case, OUTBOX};
+use super::child::Child;
 use super::depth::Depth;
 use super::env::BenchEnv;
-use super::publisher::Child;
 use super::quantile::median;
 use super::traces::{Collector, TRACED_OUTBOX, exported};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// The number of kills, spread evenly over the backlog.
-const KILLS: u32 = 3;
+pub(super) const KILLS: u32 = 3;
 /// The interval for sampling the walsender's CPU time.
 const PAUSE: Duration = Duration::from_millis(5);
 const PLUGIN: [(&str, &str); 3] =
@@ -82,7 +82,7 @@ impl Reading {
 }
 
 /// The state shared by the measurements of a case.
-struct Drain<'a> {
+pub(super) struct Drain<'a> {
     env: &'a BenchEnv,
     database: &'a str,
     sql: Sql,
@@ -100,18 +100,11 @@ pub(super) async fn drain(
     runs: u32,
     extras: bool,
 ) -> Result<Vec<Run>> {
-    let sql = env.database(database).await?;
     let slot = |name: &str, run: u32| format!("{database}_{name}{run}");
-    // Each measurement needs its own slot, created before the backlog is written.
-    for run in 1..=runs {
-        let names: &[_] = if extras { &["relay", "killed", "unrouted", "recv"] } else { &["relay"] };
-        for name in names {
-            env.relay(database, &slot(name, run)).await?;
-        }
-    }
-    let (end, _) = case.write(&sql, OUTBOX).await?;
-    let order_limit = case.order_limit(&sql).await?;
-    let drain = Drain { env, database, sql, case, end };
+    let names: &[_] = if extras { &["relay", "killed", "unrouted", "recv"] } else { &["relay"] };
+    let slots = (1..=runs).flat_map(|run| names.iter().map(move |name| slot(name, run)));
+    let drain = Drain::write(env, database, case, slots).await?;
+    let order_limit = case.order_limit(&drain.sql).await?;
     let mut all = Vec::new();
     for run in 1..=runs {
         let note =
@@ -188,7 +181,22 @@ pub(super) async fn compare_traces(env: &BenchEnv, case: &Case, runs: u32) -> Re
     env.remove(database).await
 }
 
-impl Drain<'_> {
+impl<'a> Drain<'a> {
+    /// Creates a database and writes the backlog. Each measurement needs one of `slots`, which are created first.
+    pub(super) async fn write(
+        env: &'a BenchEnv,
+        database: &'a str,
+        case: &'a Case,
+        slots: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> Result<Self> {
+        let sql = env.database(database).await?;
+        for slot in slots {
+            env.relay(database, slot.as_ref()).await?;
+        }
+        let (end, _) = case.write(&sql, OUTBOX).await?;
+        Ok(Self { env, database, sql, case, end })
+    }
+
     async fn recvlogical(&self, slot: &str) -> Result<Reading> {
         let postgres = &self.env.pair.postgres;
         let mut command = Command::new(postgres.bin().join("pg_recvlogical"));
@@ -222,7 +230,7 @@ impl Drain<'_> {
     async fn publisher(&self) -> Result<(Reading, Delivery)> {
         let (queue, depth) = self.empty_queue().await?;
         let mut child =
-            Child::start(self.env, self.database, &[format!("--out={}", self.case.out())]).await?;
+            Child::publisher(self.env, self.database, &[format!("--out={}", self.case.out())]).await?;
         let (broker, own) = (self.env.broker_cpu()?, child.usage()?.cpu);
         child.go().await?;
         let events_per_s = depth.fill(self.case.events).await?;
@@ -237,7 +245,7 @@ impl Drain<'_> {
         Ok((reading, self.close(queue, depth).await?))
     }
 
-    async fn relay(&self, slot: &str) -> Result<(Reading, Delivery)> {
+    pub(super) async fn relay(&self, slot: &str) -> Result<(Reading, Delivery)> {
         let (queue, depth) = self.empty_queue().await?;
         let filled = async |_: &Relay| depth.fill(self.case.events).await;
         let reading = self.relayed(slot, &self.program(slot), filled).await?;
@@ -288,7 +296,7 @@ impl Drain<'_> {
     }
 
     /// Kills the relay repeatedly at full throughput and returns the duplicates per kill.
-    async fn kills(&self, slot: &str) -> Result<f64> {
+    pub(super) async fn kills(&self, slot: &str) -> Result<f64> {
         let program = self.program(slot);
         let (queue, depth) = self.empty_queue().await?;
         for kill in 1..=KILLS {
@@ -302,10 +310,9 @@ impl Drain<'_> {
         let exit = relay.terminate(LIMIT).await?;
         ensure!(exit.success(), "end the relay: {exit}; its log:\n{}", relay.log_text());
         self.env.wait_idle().await?;
-        let (count, events) = (depth.count().await?, self.case.events);
-        ensure!(count >= events, "validate the run: {count} messages of {events} events");
+        let duplicates = depth.duplicates(self.case.events).await?;
         queue.delete().await?;
-        Ok(f64::from(count - events) / f64::from(KILLS))
+        Ok(f64::from(duplicates) / f64::from(KILLS))
     }
 
     fn program(&self, slot: &str) -> Program {

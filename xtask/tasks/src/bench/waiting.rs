@@ -113,7 +113,8 @@ impl Run<'_> {
     /// Prints the latency of the events that are written while `work` runs, from the insert's response.
     async fn live<T>(&self, name: &str, work: impl Future<Output = T>) -> Result<T> {
         let (seen, distinct) = (self.consumer.count(), self.consumer.distinct());
-        let writer = Writer::start(&self.env.pair.postgres.admin_url(DATABASE), self.steady.rate);
+        let writer =
+            Writer::start(&self.env.pair.postgres.admin_url(DATABASE), "postrider.outbox", self.steady.rate);
         let (result, ()) = tokio::join!(work, sleep(WARM_UP));
         let written = writer.stop(0).await?;
         self.consumer.wait_distinct(distinct + written.len(), LIMIT).await?;

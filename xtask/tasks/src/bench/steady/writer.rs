@@ -10,10 +10,8 @@ use tokio::time::{interval, sleep};
 
 /// Enough connections to sustain the rate when each commit takes 10 ms.
 const CONNECTIONS: u32 = 16;
-const INSERT: &str = "
-    insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
-    values ('order', $1, 'placed', $2::text::json, $3)
-    returning id::text";
+/// The name of the writers' sessions.
+pub(in crate::bench) const APPLICATION_NAME: &str = "writer";
 
 /// A group of writer tasks.
 pub(in crate::bench) struct Writer {
@@ -32,12 +30,12 @@ pub(in crate::bench) struct Written {
 }
 
 impl Writer {
-    /// Starts writing `rate` events per second.
-    pub(in crate::bench) fn start(url: &str, rate: u32) -> Self {
+    /// Starts writing `rate` events per second to `table`.
+    pub(in crate::bench) fn start(url: &str, table: &'static str, rate: u32) -> Self {
         let (stop, stopped) = watch::channel(None);
         let mut tasks = JoinSet::new();
         for number in 0..CONNECTIONS {
-            tasks.spawn(write(url.to_owned(), rate, number, stopped.clone()));
+            tasks.spawn(write(url.to_owned(), table, rate, number, stopped.clone()));
         }
         Self { stop, tasks }
     }
@@ -55,12 +53,18 @@ impl Writer {
 
 async fn write(
     url: String,
+    table: &'static str,
     rate: u32,
     number: u32,
     stopped: watch::Receiver<Option<usize>>,
 ) -> Result<Vec<Written>> {
     let sql = Sql::connect(&url).await?;
-    let insert = sql.prepare(INSERT).await.context("prepare the insert")?;
+    sql.batch_execute(&format!("set application_name = {APPLICATION_NAME}")).await?;
+    let insert = format!(
+        "insert into {table} (aggregate_type, aggregate_id, event_type, payload, aggregate_seq)
+         values ('order', $1, 'placed', $2::text::json, $3) returning id::text"
+    );
+    let insert = sql.prepare(&insert).await.context("prepare the insert")?;
     let mut random = fastrand::Rng::with_seed(number.into());
     let mut written = Vec::new();
     // Stagger the connections evenly.
