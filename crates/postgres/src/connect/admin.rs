@@ -1,5 +1,6 @@
 //! The admin connection, which runs ordinary SQL on the server that the slot is streamed from.
 
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,8 +40,8 @@ pub(crate) struct Session {
     pub(crate) encoding: Encoding,
     /// The cluster and timeline at login. `None` on a standby, or if they could not be read.
     pub(crate) primary: Option<Primary>,
-    /// The text and prepared form of the most recent inspection query.
-    pub(crate) inspect: Mutex<Option<(String, Statement)>>,
+    /// The text and prepared form of the most recent statement for each purpose; see [`Admin::prepared`].
+    pub(super) prepared: Mutex<HashMap<&'static str, (String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
     pub(super) idle: IdleTimer,
     /// The value of [`HAS_ACKNOWLEDGEMENTS`] at login or at the latest inspection.
@@ -79,6 +80,18 @@ impl Admin {
     /// Whether statements may use `postrider.acknowledgement`.
     pub(crate) fn has_acknowledgements(&self) -> bool {
         self.0.has_acknowledgements.load(Ordering::Relaxed)
+    }
+
+    /// Prepares a statement, unless the last call for the same `what` had the same text. The connection must not be pooled.
+    pub(crate) async fn prepared(&self, what: &'static str, text: &str) -> Result<Statement, Error> {
+        let mut prepared = self.0.prepared.lock().await;
+        if let Some((_, statement)) = prepared.get(what).filter(|(cached, _)| cached == text) {
+            return Ok(statement.clone());
+        }
+        let prepare = self.0.client.raw.prepare(text);
+        let statement = self.with_timeout(what, Operation::Relay, QUERY_TIMEOUT, prepare).await?;
+        prepared.insert(what, (text.to_owned(), statement.clone()));
+        Ok(statement)
     }
 
     /// Runs a statement whose only parameter is the slot name. Returns the number of affected rows.

@@ -217,7 +217,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         version,
         encoding,
         primary,
-        inspect: Mutex::default(),
+        prepared: Mutex::default(),
         checkpoints: Checkpoints::default(),
         idle: IdleTimer::new(),
         has_acknowledgements: AtomicBool::new(row.get("has_acknowledgements")),

@@ -269,12 +269,13 @@ pub(crate) fn full_xid(xid: &str) -> String {
     format!("({next} - (({next} - {xid}::text::bigint) & 4294967295))")
 }
 
-/// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. Both names
-/// are SQL literals. It is null if an outbox table is itself a partition, because its ancestors are not included.
+/// An SQL expression that changes whenever the slot's record, the publication or a recorded table does. It reads
+/// the record from `j.record`, and `publication` is an SQL literal. It is null if an outbox table is itself a partition,
+/// because its ancestors are not included.
 ///
 /// A partition is published through its root and has no children unless it is partitioned, so most partitions cost one
 /// look-up. Only polling depends on triggers.
-pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &str) -> String {
+pub(crate) fn version_expression(server_version: u32, publication: &str) -> String {
     let schemas = if server_version >= 15 {
         "array(select n.oid from pg_publication_namespace n where n.pnpubid = p.oid)"
     } else {
@@ -290,8 +291,7 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
         "(select case when not t.nested then concat_ws(' ', pg_postmaster_start_time(),
               hashtextextended((j.record - array['acknowledged_lsn', 'delivered_lsn', 'resume', 'replays', 'written_at'])::text, 0), p.oid, p.xmin,
               {schemas}, {exclusions}, t.versions) end
-          from postrider.relay r left join pg_publication p on p.pubname = {publication},
-            lateral (select to_jsonb(r) offset 0) j (record), lateral (
+          from (select) one left join pg_publication p on p.pubname = {publication}, lateral (
             select bool_or(c.relispartition and e.value ->> 'root' = e.key) as nested,
               string_agg(concat_ws(':', e.key, c.xmin,
                 case when not c.relispartition then (select n.xmin from pg_namespace n where n.oid = c.relnamespace) end,
@@ -301,8 +301,7 @@ pub(crate) fn version_expression(server_version: u32, slot: &str, publication: &
                 case when not c.relispartition or c.relkind = 'p' then
                   array(select i.xmin from pg_inherits i where i.inhparent = c.oid) end), ' ') as versions
             from jsonb_each(j.record #> '{{coverage,relations}}') e,
-              lateral (select oid, xmin, relnamespace, relispartition, relkind from pg_class where oid = e.key::oid limit 1) c) t
-          where r.slot = {slot})"
+              lateral (select oid, xmin, relnamespace, relispartition, relkind from pg_class where oid = e.key::oid limit 1) c) t)"
     )
 }
 

@@ -13,6 +13,7 @@ use crate::connect::admin::{Admin, HAS_ACKNOWLEDGEMENTS};
 use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::coverage::{self, Coverage, PollerFacts};
+use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::sql::checkpoint::Checkpoint;
@@ -307,11 +308,12 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
 }
 
 /// Builds the query. `recorded` says whether `postrider.relay` exists. WAL functions are called only if
-/// the server can decode the WAL. `stored_lsn` is an SQL expression for the position that the relay last stored.
+/// the server can decode the WAL.
 ///
 /// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
-/// plans every execution, which takes four times as long as running it.
-pub(crate) fn statement(admin: &Admin, recorded: bool, stored_lsn: &str, target: &RelayTarget) -> String {
+/// plans every execution, which takes four times as long as running it. Starting the plan's nodes still takes a third of
+/// the time, so each catalog is read in as few subqueries as possible.
+pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> String {
     let version = admin.version();
     let (written, inserted, file) = if admin.0.logical {
         ("pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_walfile_name(pg_current_wal_lsn())")
@@ -336,10 +338,12 @@ pub(crate) fn statement(admin: &Admin, recorded: bool, stored_lsn: &str, target:
     } else {
         "false"
     };
-    let record = record_fields(version, recorded, stored_lsn, &slot, &publication);
+    let generated = if version >= 18 { "p.pubgencols = 's'" } else { "null::boolean" };
+    let record = if recorded { record_query(admin, &slot, &publication) } else { NO_RECORD.to_owned() };
+    let has_coverage = if recorded { "to_regproc('postrider.delivered_below') is not null" } else { "false" };
     format!(
         "
-select jsonb_build_object(
+select json_build_object(
   'database', current_database(),
   'server_version', current_setting('server_version'),
   'in_recovery', pg_is_in_recovery(),
@@ -352,19 +356,19 @@ select jsonb_build_object(
   'stats_epoch', (select stats_reset from pg_stat_archiver),
   'slot', (
     select to_jsonb(s) || jsonb_build_object('catalog_xmin_age', age(s.catalog_xmin),
-      'decoded_txns', t.total_txns, 'stats_reset', t.stats_reset, 'sent_lsn', w.sent_lsn)
+      'decoded_txns', t.total_txns, 'stats_reset', t.stats_reset,
+      'sent_lsn', (select w.sent_lsn from pg_stat_get_wal_senders() w where w.pid = s.active_pid))
     from pg_replication_slots s
-    left join pg_stat_replication_slots t on t.slot_name = s.slot_name
-    left join pg_stat_get_wal_senders() w on w.pid = s.active_pid
+    left join pg_stat_get_replication_slot(s.slot_name) t on s.datoid is not null
     where s.slot_name = {slot}),
   'publication', (
-    select jsonb_build_object('oid', p.oid::bigint, 'xmin_age', age(p.xmin),
+    select json_build_object('oid', p.oid::bigint, 'xmin_age', age(p.xmin),
       'other_operations', array_remove(array[case when p.pubupdate then 'update' end,
         case when p.pubdelete then 'delete' end, case when p.pubtruncate then 'truncate' end], null),
-      'insert', p.pubinsert, 'via_root', p.pubviaroot, 'generated', to_jsonb(p) ->> 'pubgencols' = 's')
+      'insert', p.pubinsert, 'via_root', p.pubviaroot, 'generated', {generated})
     from pg_publication p where p.pubname = {publication}),
   'tables', (
-    select jsonb_agg(jsonb_build_object(
+    select json_agg(json_build_object(
       'exists', c.oid is not null,
       'partitioned', coalesce(c.relkind = 'p', false),
       'logged', coalesce(c.relpersistence = 'p', false),
@@ -373,57 +377,63 @@ select jsonb_build_object(
           join pg_publication_rel r on r.prrelid = a.relid and r.prpubid = p.oid)) {by_schema}, false)
         and not {excluded},
       'narrowed', {narrowed},
-      'columns', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
-        where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped),
-      'numbers', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
-        where a.attrelid = c.oid and a.attnum > 0
-        and (select y.typcategory from pg_type y where y.oid = a.atttypid) = 'N'),
-      'large_objects', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
-        where a.attrelid = c.oid and a.attnum > 0
-        and 'oid'::regtype in (a.atttypid, (select y.typbasetype from pg_type y where y.oid = a.atttypid))),
+      'columns', coalesce(attributes.columns, '{{}}'),
+      'numbers', coalesce(attributes.numbers, '{{}}'),
+      'large_objects', coalesce(attributes.large_objects, '{{}}'),
       'similar', case when c.oid is null then (
         select format('%I.%I', sn.nspname, sc.relname) from pg_class sc join pg_namespace sn on sn.oid = sc.relnamespace
         where lower(sc.relname) = lower(t.name) and sc.relkind in ('r', 'p') and has_schema_privilege(sn.oid, 'usage')
         order by sn.nspname = t.schema desc, sn.nspname, sc.relname limit 1) end,
-      'unpublished', (select coalesce(jsonb_agg(a.attname), '[]') from pg_attribute a
-        where a.attrelid = c.oid and a.attnum > 0 and a.attgenerated <> ''
-        and (a.attgenerated <> 's' or to_jsonb(p) ->> 'pubgencols' is distinct from 's'))) order by t.at)
+      'unpublished', coalesce(attributes.unpublished, '{{}}')) order by t.at)
     from unnest({schemas}, {tables}) with ordinality as t(schema, name, at)
     left join pg_namespace ns on ns.nspname = t.schema
     left join pg_class c on c.relnamespace = ns.oid and c.relname = t.name and c.relkind in ('r', 'p')
     left join pg_publication p on p.pubname = {publication}
-    left join pg_publication_rel m on m.prpubid = p.oid and m.prrelid = c.oid),
+    left join pg_publication_rel m on m.prpubid = p.oid and m.prrelid = c.oid
+    cross join lateral (
+      select array_agg(a.attname) filter (where not a.attisdropped) as columns,
+        array_agg(a.attname) filter (where y.typcategory = 'N') as numbers,
+        array_agg(a.attname) filter (where 'oid'::regtype in (a.atttypid, y.typbasetype)) as large_objects,
+        array_agg(a.attname) filter (where a.attgenerated <> ''
+          and (a.attgenerated <> 's' or ({generated}) is not true)) as unpublished
+      from pg_attribute a
+      left join lateral (select typcategory, typbasetype from pg_type where oid = a.atttypid limit 1) y on true
+      where a.attrelid = c.oid and a.attnum > 0) attributes),
   'quarantine', (
-    select jsonb_build_object('further', exists (select from pg_attribute a
+    select json_build_object('further', exists (select from pg_attribute a
         where a.attrelid = c.oid and a.attname = 'further'), 'granted', has_schema_privilege(c.relnamespace, 'usage')
       and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert')
       and has_table_privilege(c.oid, 'update'))
-    from pg_namespace n
-    join pg_class c on c.relnamespace = n.oid and c.relname = 'quarantine' and c.relkind in ('r', 'p')
-    where n.nspname = 'postrider'),
+    from pg_class c
+    where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine' and c.relkind in ('r', 'p')),
   'role', current_user,
   'has_acknowledgements', {HAS_ACKNOWLEDGEMENTS},
   'provider', {PROVIDER},
   'standbys', {STANDBYS},
-  'mark', case when not pg_is_in_recovery() then jsonb_build_object(
+  'mark', case when not pg_is_in_recovery() then json_build_object(
     'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', {inserted}) end,
-  'record', {record})::text"
+  'schema', {recorded},
+  'has_coverage', {has_coverage},
+  'record', relay.record,
+  'coverage_version', relay.coverage_version)::text
+from (select) one left join ({record}) relay on true"
     )
 }
 
-/// The value of the key `record`, followed by the other keys that depend on `postrider.relay`.
-fn record_fields(version: u32, recorded: bool, stored_lsn: &str, slot: &str, publication: &str) -> String {
-    if recorded {
-        format!(
-            "(select to_jsonb(r) - 'coverage' - 'gap_details' || jsonb_build_object('marks', jsonb_exists(to_jsonb(r), 'confirmed_xid'),
+/// Replaces [`record_query`] if `postrider.relay` does not exist.
+const NO_RECORD: &str = "select null::jsonb as record, null::text as coverage_version";
+
+/// A query for the slot's row in `postrider.relay` and the version of its coverage. Both names are SQL literals.
+fn record_query(admin: &Admin, slot: &str, publication: &str) -> String {
+    let stored_lsn = relay_row::acknowledged_with(admin, "j.record");
+    let coverage_version = coverage::version_expression(admin.version(), publication);
+    format!(
+        "select j.record - array['coverage', 'gap_details'] || jsonb_build_object(
+      'marks', jsonb_exists(j.record, 'confirmed_xid'),
       'stored_lsn', {stored_lsn},
       'predates_table', age(r.xmin) > (select age(a.xmin) from pg_attribute a where a.attrelid = r.tableoid and a.attnum = -1))
-    from postrider.relay r where r.slot = {slot}), 'schema', true,
-  'has_coverage', to_regproc('postrider.delivered_below') is not null,
-  'coverage_version', {}",
-            coverage::version_expression(version, slot, publication)
-        )
-    } else {
-        "null, 'schema', false".to_owned()
-    }
+      as record,
+    {coverage_version} as coverage_version
+  from postrider.relay r, lateral (select to_jsonb(r) offset 0) j (record) where r.slot = {slot}"
+    )
 }

@@ -19,13 +19,17 @@ use crate::sql::target::RelayTarget;
 /// The system identifier of a row that was copied from another server.
 const COPIED: &str = "0";
 
-/// An SQL expression for the position that release 0.2 or 0.3, or a relay on their schemas, last stored in the row `r`.
+/// An SQL expression for the position that release 0.2 or 0.3, or a relay on their schemas, last stored in a row.
+/// `row` is an SQL expression for that row as jsonb.
 ///
 /// A relay of release 0.1 acknowledges without storing, which makes the column meaningless. It is therefore valid only
 /// while `delivered_lsn` is one byte lower, which the start or the first checkpoint of such a relay changes.
-pub(crate) const ACKNOWLEDGED_IN_ROW: &str = "(select a.acknowledged_lsn
-  from jsonb_to_record(to_jsonb(r)) a (acknowledged_lsn pg_lsn, delivered_lsn pg_lsn)
-  where a.acknowledged_lsn = a.delivered_lsn + 1)";
+pub(crate) fn acknowledged_in_row(row: &str) -> String {
+    format!(
+        "(select a.acknowledged_lsn from jsonb_to_record({row}) a (acknowledged_lsn pg_lsn, delivered_lsn pg_lsn)
+          where a.acknowledged_lsn = a.delivered_lsn + 1)"
+    )
+}
 
 /// A true SQL condition that keeps its transaction from waiting for a synchronous standby. Such a wait would hold the
 /// row's lock for as long as the standby is down. If a failover loses the write, the row is merely older.
@@ -33,12 +37,16 @@ pub(crate) const COMMITS_LOCALLY: &str = "set_config('synchronous_commit', 'loca
 
 /// An SQL expression for the position that a running or killed relay last stored for the row `r`, on any schema.
 pub(crate) fn acknowledged(admin: &Admin) -> String {
+    acknowledged_with(admin, "to_jsonb(r)")
+}
+
+/// The same for a statement that has already converted `r` to the jsonb value `row`.
+pub(super) fn acknowledged_with(admin: &Admin, row: &str) -> String {
+    let in_row = acknowledged_in_row(row);
     if !admin.has_acknowledgements() {
-        return ACKNOWLEDGED_IN_ROW.to_owned();
+        return in_row;
     }
-    format!(
-        "coalesce({ACKNOWLEDGED_IN_ROW}, case when r.source = 'wal' then postrider.stored_position(r.slot) end)"
-    )
+    format!("coalesce({in_row}, case when r.source = 'wal' then postrider.stored_position(r.slot) end)")
 }
 
 /// An SQL expression for the position that the slot of the row `r` can have passed only through another client. It is

@@ -123,7 +123,7 @@ async fn inspect_known_schema(admin: &Admin, target: &RelayTarget) -> Result<Ins
     match inspect_prepared(admin, target).await {
         // If `postrider.relay` is missing, everything else can still be reported.
         Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-            let text = inspect::statement(admin, false, "null", target);
+            let text = inspect::statement(admin, false, target);
             query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await
         }
         result => result,
@@ -234,20 +234,11 @@ pub(crate) async fn record_checkpoint(
 }
 
 async fn inspect_prepared(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
-    let text = inspect::statement(admin, true, &relay_row::acknowledged(admin), target);
+    let text = inspect::statement(admin, true, target);
     if admin.0.client.pooled {
         return query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await;
     }
-    let mut prepared = admin.0.inspect.lock().await;
-    let statement = match &*prepared {
-        Some((cached, statement)) if *cached == text => statement.clone(),
-        _ => {
-            let prepare = admin.0.client.raw.prepare(&text);
-            let statement = admin.with_timeout("inspect", Operation::Relay, QUERY_TIMEOUT, prepare).await?;
-            prepared.insert((text, statement)).1.clone()
-        }
-    };
-    drop(prepared);
+    let statement = admin.prepared("inspect", &text).await?;
     query_inspection(admin, target, admin.0.client.raw.query_one(&statement, &[])).await
 }
 

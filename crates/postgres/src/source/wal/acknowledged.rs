@@ -25,6 +25,7 @@ use crate::sql::quote::literal;
 const WHAT: &str = "store the slot's position";
 
 const STORE: &str = include_str!("acknowledged/store.sql");
+const STORE_LOCALLY: &str = include_str!("acknowledged/store_locally.sql");
 const STORE_IN_ROW: &str = include_str!("acknowledged/store_in_row.sql");
 const LOCK_ROW: &str = include_str!("acknowledged/lock_row.sql");
 
@@ -44,10 +45,10 @@ pub(crate) async fn start(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
     let (stored, limit) = if admin.has_acknowledgements() {
         (
             "postrider.stored_position(r.slot)",
-            "case when r.acknowledged_lsn is null then postrider.stored_position(r.slot) end",
+            "case when r.acknowledged_lsn is null then postrider.stored_position(r.slot) end".to_owned(),
         )
     } else {
-        ("null", relay_row::ACKNOWLEDGED_IN_ROW)
+        ("null", relay_row::acknowledged_in_row("to_jsonb(r)"))
     };
     let read = format!(
         "select s.confirmed_flush_lsn::text as slot, {stored}::text as stored, {limit}::text as bound
@@ -105,6 +106,24 @@ pub(super) async fn store(
     let (before, after) = admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, answers).await?;
     let expected = number(&before, "next_xid").filter(|_| number(&before, "is_at_end") == Some(1));
     Ok(number(&after, "next_xid").filter(|next| expected == Some(next - 1)))
+}
+
+/// Like [`store`], but without its result. If the server has no synchronous standby, nothing has to limit the commit's
+/// duration. One prepared statement is then enough, which takes a fraction of the CPU time.
+pub(super) async fn store_cheaply(
+    admin: &Admin,
+    slot: &str,
+    walsender: i32,
+    position: Lsn,
+) -> Result<(), Error> {
+    if admin.has_acknowledgements() {
+        let (statement, text) = (admin.prepared(WHAT, STORE_LOCALLY).await?, position.to_string());
+        let execution = async { admin.0.client.raw.execute(&statement, &[&slot, &text, &walsender]).await };
+        if admin.with_timeout(WHAT, Operation::Relay, QUERY_TIMEOUT, execution).await? > 0 {
+            return Ok(());
+        }
+    }
+    store(admin, slot, Some(walsender), position).await.map(drop)
 }
 
 /// The id after that of the latest transaction that has ended.

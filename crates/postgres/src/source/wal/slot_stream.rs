@@ -76,6 +76,17 @@ impl SlotStream {
         acknowledged::store(admin, slot, Some(walsender), position).await
     }
 
+    /// Like [`Self::store_position`], but cheaper, because it does not find out whether the server is idle.
+    #[doc(hidden)]
+    pub async fn store_busy_position(
+        admin: &Admin,
+        slot: &str,
+        walsender: i32,
+        position: Lsn,
+    ) -> Result<(), Error> {
+        acknowledged::store_cheaply(admin, slot, walsender, position).await
+    }
+
     /// The id after that of the latest transaction that has ended.
     #[doc(hidden)]
     pub async fn next_xid(admin: &Admin) -> Result<i64, Error> {

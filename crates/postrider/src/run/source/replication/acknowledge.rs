@@ -78,7 +78,8 @@ impl Acknowledger {
             return stream.report(watermark);
         }
         let Some(watermark) = self.pending else { return };
-        if stream.has_events_after(stored) || watermark.lsn().0 - stored.0 > IDLE_LAG_BYTES {
+        let is_active = stream.has_events_after(stored) || watermark.lsn().0 - stored.0 > IDLE_LAG_BYTES;
+        if is_active {
             self.active_at = Instant::now();
         }
         let is_pausing = stored_at.elapsed() < stored_at.saturating_duration_since(self.active_at);
@@ -88,7 +89,12 @@ impl Acknowledger {
             if idle_xid.is_some() && idle_xid == Some(SlotStream::next_xid(&admin).await?) {
                 return Ok(Stored::NotNeeded);
             }
-            let stored = SlotStream::store_position(&admin, &slot, pid, watermark.lsn()).await;
+            // No pause follows an active store, so it does not matter whether that was the only write.
+            let stored = if is_active {
+                SlotStream::store_busy_position(&admin, &slot, pid, watermark.lsn()).await.map(|()| None)
+            } else {
+                SlotStream::store_position(&admin, &slot, pid, watermark.lsn()).await
+            };
             if stored.is_err() {
                 sleep(FAILURE_PAUSE).await;
             }
