@@ -9,7 +9,7 @@ use testenv::Direction;
 use testenv::consumer::{Message, Queue, Value, publish};
 use tokio::time::sleep;
 
-use crate::env::{TestEnv, aggregate, message, typed};
+use crate::env::{TestEnv, aggregate, alone, message, typed};
 use crate::loops::{Consumer, DEADLINE, SHORT_TIMEOUT, Subject};
 use crate::remote_service::RemoteService;
 use crate::traffic::Traffic;
@@ -137,6 +137,33 @@ pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject
     env.expect_handled("E-1").await?;
     active.wait_status("ready").await?;
     standby.wait_status("ready").await?;
+    env.expect_no_failure().await
+}
+
+/// Every replica holds messages, and each that leaves passes its own to the others.
+pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Subject) -> Result<()> {
+    let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(3))]).await?;
+    let mut replicas = Vec::new();
+    for _ in 0..4 {
+        let replica = subject.parking().with_workers(2);
+        let replica = replica.start_with(&env, |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await?;
+        replica.wait_status("ready").await?;
+        replicas.push(replica);
+    }
+    for replica in &replicas {
+        replica.database.refuse().await?;
+        replica.database.cut().await?;
+    }
+    env.send((0..60).map(|number| alone(&format!("E-{number}"), "placed", "{}"))).await?;
+    // This is time enough for each replica to leave in turn.
+    sleep(4 * (DEADLINE + Duration::from_secs(13))).await;
+    let mut connections = 0;
+    for replica in &replicas {
+        connections += replica.broker.connections().await?;
+        replica.database.accept().await?;
+    }
+    ensure!(connections > 0, "the queue has no consumer");
+    env.wait_handled(60).await?;
     env.expect_no_failure().await
 }
 

@@ -97,6 +97,7 @@ side_by_side! {
     handover::a_hung_call_delays_only_its_aggregate_in_other_replicas,
     handover::a_replica_without_its_database_gives_up_its_partitions,
     handover::an_outage_of_all_replicas_uses_one_delivery,
+    handover::an_outage_of_competing_replicas_loses_no_message,
     handover::a_loop_subscribes_again_beside_a_running_call,
     healthy::short_statements_through_a_full_pooler_run_once,
     healthy::slow_phases_run_once,
