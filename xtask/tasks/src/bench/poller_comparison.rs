@@ -61,10 +61,9 @@ pub(super) async fn compare(
         let contenders = [RELAY, ORDERED, NOTIFIED];
         let results =
             Results::measure(&title, &contenders, runs, async |it| keep_up(env, it, steady).await).await?;
-        let per_event = |run: &Observed<SessionCpu>| {
-            run.after.since(&run.before).as_secs_f64() * 1e6 / f64::from(steady.rate * steady.seconds)
-        };
-        results.print_with_ratios("database CPU µs/event", 0, per_event);
+        let per_event = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(steady.rate * steady.seconds);
+        results.print_with_ratios("database CPU µs/event", 0, |run| per_event(run.after.since(&run.before)));
+        results.print("of which walsender", 0, |run| per_event(run.after.walsenders().since(&run.before)));
         results.print("latency p50 ms", 2, |run| run.answered.p50);
         results.print("latency p99 ms", 2, |run| run.answered.p99);
     }
