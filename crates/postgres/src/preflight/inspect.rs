@@ -321,24 +321,8 @@ pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> 
         ("null", "null", "null")
     };
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
-    let (schemas, tables) = target.name_arrays();
-    let (by_schema, narrowed) = if version >= 15 {
-        (
-            "or exists (select from pg_publication_namespace n \
-             where n.pnpubid = p.oid and n.pnnspid = c.relnamespace)",
-            "m.prqual is not null or m.prattrs is not null",
-        )
-    } else {
-        ("", "false")
-    };
-    // `pg_publication_tables` would be simpler, but it waits for a lock on every published table.
-    let excluded = if version >= 19 {
-        "exists (select from pg_publication_rel x where x.prpubid = p.oid and x.prexcept
-           and x.prrelid in (c.oid, pg_partition_root(c.oid)))"
-    } else {
-        "false"
-    };
-    let generated = if version >= 18 { "p.pubgencols = 's'" } else { "null::boolean" };
+    let generated = publishes_generated_columns(version);
+    let tables = tables_query(version, &publication, target);
     let record = if recorded { record_query(admin, &slot, &publication) } else { NO_RECORD.to_owned() };
     let has_coverage = if recorded { "to_regproc('postrider.delivered_below') is not null" } else { "false" };
     format!(
@@ -367,7 +351,55 @@ select json_build_object(
         case when p.pubdelete then 'delete' end, case when p.pubtruncate then 'truncate' end], null),
       'insert', p.pubinsert, 'via_root', p.pubviaroot, 'generated', {generated})
     from pg_publication p where p.pubname = {publication}),
-  'tables', (
+  'tables', ({tables}),
+  'quarantine', (
+    select json_build_object('further', exists (select from pg_attribute a
+        where a.attrelid = c.oid and a.attname = 'further'), 'granted', has_schema_privilege(c.relnamespace, 'usage')
+      and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert')
+      and has_table_privilege(c.oid, 'update'))
+    from pg_class c
+    where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine' and c.relkind in ('r', 'p')),
+  'role', current_user,
+  'has_acknowledgements', {HAS_ACKNOWLEDGEMENTS},
+  'provider', {PROVIDER},
+  'standbys', {STANDBYS},
+  'mark', case when not pg_is_in_recovery() then json_build_object(
+    'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', {inserted}) end,
+  'schema', {recorded},
+  'has_coverage', {has_coverage},
+  'record', relay.record,
+  'coverage_version', relay.coverage_version)::text
+from (select) one left join ({record}) relay on true"
+    )
+}
+
+/// An SQL expression for [`PublicationFacts::generated`] of the publication `p`.
+fn publishes_generated_columns(version: u32) -> &'static str {
+    if version >= 18 { "p.pubgencols = 's'" } else { "null::boolean" }
+}
+
+/// A query for the [`TableFacts`] of all outbox tables. `publication` is an SQL literal.
+fn tables_query(version: u32, publication: &str, target: &RelayTarget) -> String {
+    let (schemas, tables) = target.name_arrays();
+    let (by_schema, narrowed) = if version >= 15 {
+        (
+            "or exists (select from pg_publication_namespace n \
+             where n.pnpubid = p.oid and n.pnnspid = c.relnamespace)",
+            "m.prqual is not null or m.prattrs is not null",
+        )
+    } else {
+        ("", "false")
+    };
+    // `pg_publication_tables` would be simpler, but it waits for a lock on every published table.
+    let excluded = if version >= 19 {
+        "exists (select from pg_publication_rel x where x.prpubid = p.oid and x.prexcept
+           and x.prrelid in (c.oid, pg_partition_root(c.oid)))"
+    } else {
+        "false"
+    };
+    let generated = publishes_generated_columns(version);
+    format!(
+        "
     select json_agg(json_build_object(
       'exists', c.oid is not null,
       'partitioned', coalesce(c.relkind = 'p', false),
@@ -398,25 +430,7 @@ select json_build_object(
           and (a.attgenerated <> 's' or ({generated}) is not true)) as unpublished
       from pg_attribute a
       left join lateral (select typcategory, typbasetype from pg_type where oid = a.atttypid limit 1) y on true
-      where a.attrelid = c.oid and a.attnum > 0) attributes),
-  'quarantine', (
-    select json_build_object('further', exists (select from pg_attribute a
-        where a.attrelid = c.oid and a.attname = 'further'), 'granted', has_schema_privilege(c.relnamespace, 'usage')
-      and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert')
-      and has_table_privilege(c.oid, 'update'))
-    from pg_class c
-    where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine' and c.relkind in ('r', 'p')),
-  'role', current_user,
-  'has_acknowledgements', {HAS_ACKNOWLEDGEMENTS},
-  'provider', {PROVIDER},
-  'standbys', {STANDBYS},
-  'mark', case when not pg_is_in_recovery() then json_build_object(
-    'xid', pg_snapshot_xmin(pg_current_snapshot())::text, 'at', now(), 'wal_lsn', {inserted}) end,
-  'schema', {recorded},
-  'has_coverage', {has_coverage},
-  'record', relay.record,
-  'coverage_version', relay.coverage_version)::text
-from (select) one left join ({record}) relay on true"
+      where a.attrelid = c.oid and a.attnum > 0) attributes"
     )
 }
 
