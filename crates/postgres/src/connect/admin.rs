@@ -2,12 +2,11 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::{Row, Statement};
 
@@ -84,13 +83,14 @@ impl Admin {
 
     /// Prepares a statement, unless the last call for the same `what` had the same text. The connection must not be pooled.
     pub(crate) async fn prepared(&self, what: &'static str, text: &str) -> Result<Statement, Error> {
-        let mut prepared = self.0.prepared.lock().await;
-        if let Some((_, statement)) = prepared.get(what).filter(|(cached, _)| cached == text) {
+        // The lock is not held during the call, because a caller that is no longer polled would block the others.
+        let prepared = || self.0.prepared.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, statement)) = prepared().get(what).filter(|(cached, _)| cached == text) {
             return Ok(statement.clone());
         }
         let prepare = self.0.client.raw.prepare(text);
         let statement = self.with_timeout(what, Operation::Relay, QUERY_TIMEOUT, prepare).await?;
-        prepared.insert(what, (text.to_owned(), statement.clone()));
+        prepared().insert(what, (text.to_owned(), statement.clone()));
         Ok(statement)
     }
 

@@ -1,13 +1,12 @@
 //! Logs in to one host: tries its addresses and encryption modes, and checks the resulting session.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use postrider_credentials::internal::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
-use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_postgres::CancelToken;
 use tokio_postgres::config::{SslMode, SslNegotiation};
