@@ -13,7 +13,6 @@ use crate::connect::admin::{Admin, HAS_ACKNOWLEDGEMENTS};
 use crate::error::Error;
 use crate::preflight::cloud::{PROVIDER, Provider};
 use crate::preflight::coverage::{self, Coverage, PollerFacts};
-use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
 use crate::preflight::standbys::{STANDBYS, StandbyFacts};
 use crate::sql::checkpoint::Checkpoint;
@@ -307,13 +306,16 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration
     Ok((seconds > 0.0).then(|| Duration::from_secs_f64(seconds)))
 }
 
-/// Builds the query. `recorded` says whether `postrider.relay` exists. WAL functions are called only if
-/// the server can decode the WAL.
+/// The name under which the query has the row `r` of `postrider.relay` as jsonb.
+pub(super) const RECORD: &str = "j.record";
+
+/// Builds the query. `stored_lsn` is an SQL expression for the position that the relay last stored, or `None` if
+/// `postrider.relay` does not exist. WAL functions are called only if the server can decode the WAL.
 ///
 /// Names are inlined as literals so that the server plans the prepared statement once. With parameters it
 /// plans every execution, which takes four times as long as running it. Starting the plan's nodes still takes a third of
 /// the time, so each catalog is read in as few subqueries as possible.
-pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> String {
+pub(crate) fn statement(admin: &Admin, stored_lsn: Option<&str>, target: &RelayTarget) -> String {
     let version = admin.version();
     let (written, inserted, file) = if admin.0.logical {
         ("pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_walfile_name(pg_current_wal_lsn())")
@@ -323,7 +325,9 @@ pub(crate) fn statement(admin: &Admin, recorded: bool, target: &RelayTarget) -> 
     let (slot, publication) = (literal(target.slot()), literal(target.publication()));
     let generated = publishes_generated_columns(version);
     let tables = tables_query(version, &publication, target);
-    let record = if recorded { record_query(admin, &slot, &publication) } else { NO_RECORD.to_owned() };
+    let recorded = stored_lsn.is_some();
+    let record = stored_lsn
+        .map_or(NO_RECORD.to_owned(), |stored_lsn| record_query(version, stored_lsn, &slot, &publication));
     let has_coverage = if recorded { "to_regproc('postrider.delivered_below') is not null" } else { "false" };
     format!(
         "
@@ -438,9 +442,8 @@ fn tables_query(version: u32, publication: &str, target: &RelayTarget) -> String
 const NO_RECORD: &str = "select null::jsonb as record, null::text as coverage_version";
 
 /// A query for the slot's row in `postrider.relay` and the version of its coverage. Both names are SQL literals.
-fn record_query(admin: &Admin, slot: &str, publication: &str) -> String {
-    let stored_lsn = relay_row::acknowledged_with(admin, "j.record");
-    let coverage_version = coverage::version_expression(admin.version(), publication);
+fn record_query(version: u32, stored_lsn: &str, slot: &str, publication: &str) -> String {
+    let coverage_version = coverage::version_expression(version, publication);
     format!(
         "select j.record - array['coverage', 'gap_details'] || jsonb_build_object(
       'marks', jsonb_exists(j.record, 'confirmed_xid'),

@@ -123,7 +123,7 @@ async fn inspect_known_schema(admin: &Admin, target: &RelayTarget) -> Result<Ins
     match inspect_prepared(admin, target).await {
         // If `postrider.relay` is missing, everything else can still be reported.
         Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {
-            let text = inspect::statement(admin, false, target);
+            let text = inspect::statement(admin, None, target);
             query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await
         }
         result => result,
@@ -234,7 +234,8 @@ pub(crate) async fn record_checkpoint(
 }
 
 async fn inspect_prepared(admin: &Admin, target: &RelayTarget) -> Result<Inspection, Error> {
-    let text = inspect::statement(admin, true, target);
+    let stored_lsn = relay_row::acknowledged_with(admin, inspect::RECORD);
+    let text = inspect::statement(admin, Some(&stored_lsn), target);
     if admin.0.client.pooled {
         return query_inspection(admin, target, admin.0.client.query_typed_one(&text, &[])).await;
     }
