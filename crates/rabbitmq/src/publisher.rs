@@ -18,10 +18,6 @@ use tokio::task::JoinSet;
 use crate::settings::Settings;
 use event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
 
-/// Windows of fewer messages are combined. Larger ones stay apart, so that the broker can route one while it writes
-/// another to disk.
-const SMALL_WINDOW: usize = 16;
-
 /// Publishes windows over one connection, reconnecting indefinitely.
 ///
 /// Dropping the publisher aborts the connection; [`close`](Self::close) shuts it down cleanly.
@@ -32,8 +28,6 @@ pub struct Publisher {
     events: UnboundedReceiver<SessionEvent>,
     /// The session last reported to the caller as ready; `None` during an outage.
     session: Option<SessionNumber>,
-    /// The number of messages in the results since the last call of [`Self::next`].
-    answered: usize,
     task: JoinSet<()>,
 }
 
@@ -55,7 +49,7 @@ impl Publisher {
         let (event_sender, events) = unbounded_channel();
         let mut task = JoinSet::new();
         task.spawn(supervisor::supervise(settings, extra_lanes, window_receiver, event_sender));
-        Self { windows, events, session: None, answered: 0, task }
+        Self { windows, events, session: None, task }
     }
 
     /// Queues a window for the next free lane without blocking. The window is discarded if the last reported
@@ -84,28 +78,10 @@ impl Publisher {
                 end => panic!("the publisher's task ended by itself: {end:?}"),
             }
         };
-        self.answered = 0;
-        self.observe(received)
-    }
-
-    /// Returns an event that has already arrived, if the results since [`next`](Self::next) cover only a few messages.
-    ///
-    /// A caller that handles these events before it builds new windows gets one window in place of several small ones.
-    /// Otherwise a few busy aggregates would stay on separate channels, where the broker cannot batch their messages.
-    #[doc(hidden)]
-    pub fn next_to_combine(&mut self) -> Option<Event> {
-        if self.answered >= SMALL_WINDOW {
-            return None;
-        }
-        self.events.try_recv().ok().map(|received| self.observe(received))
-    }
-
-    fn observe(&mut self, received: SessionEvent) -> Event {
         match &received.event {
             Event::State(State::Ready { .. }) => self.session = Some(received.session),
             Event::State(State::Down(_)) => self.session = None,
-            Event::State(State::Blocked { .. }) => {}
-            Event::Answer(result) => self.answered += result.verdicts.len(),
+            Event::State(State::Blocked { .. }) | Event::Answer(_) => {}
         }
         received.event
     }
@@ -116,42 +92,5 @@ impl Publisher {
         drop(self.windows);
         // Dropping the `JoinSet` aborts the task if it is still running.
         let _ = tokio::time::timeout(limit, self.task.join_next()).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use postrider_relay::{PublishResult, Verdict, WindowEnd};
-
-    use super::*;
-
-    /// The number of results in each batch, if results of these sizes have arrived together.
-    async fn batches(sizes: &[usize]) -> Vec<usize> {
-        let (sender, events) = unbounded_channel();
-        for (id, &size) in (1..).zip(sizes) {
-            let verdicts = vec![Verdict::Confirmed; size];
-            let result = PublishResult {
-                window: WindowId(id),
-                verdicts,
-                end: WindowEnd::Complete,
-                took: Duration::ZERO,
-            };
-            sender.send(SessionEvent { session: SessionNumber(1), event: Event::Answer(result) }).unwrap();
-        }
-        let windows = unbounded_channel().0;
-        let mut publisher = Publisher { windows, events, session: None, answered: 0, task: JoinSet::new() };
-        let mut batches = Vec::new();
-        while !publisher.events.is_empty() {
-            publisher.next().await;
-            batches.push(1 + std::iter::from_fn(|| publisher.next_to_combine()).count());
-        }
-        batches
-    }
-
-    #[tokio::test]
-    async fn only_small_results_are_combined() {
-        assert_eq!(batches(&[1, 3, 1, 5]).await, [4]);
-        assert_eq!(batches(&[12, 12, 12, 12, 12]).await, [2, 2, 1]);
-        assert_eq!(batches(&[128, 128, 1]).await, [1, 1, 1]);
     }
 }

@@ -174,12 +174,7 @@ impl<S: EventSource> MainLoop<S> {
             // The source comes after the other inputs because under load it is always ready.
             biased;
             name = signals.next() => self.on_signal(name),
-            event = self.publisher.next() => {
-                self.on_broker_event(event);
-                while let Some(event) = self.publisher.next_to_combine() {
-                    self.on_broker_event(event);
-                }
-            }
+            event = self.publisher.next() => self.on_broker_event(event),
             (id, result) = self.quarantine.next() => self.on_task_result(id, result)?,
             never = self.maintenance.run() => match never {},
             event = self.source.next(self.relay.accepting()), if competes => self.on_source_event(event)?,
