@@ -3,5 +3,4 @@
 mod cluster;
 mod link;
 mod oracle;
-mod relay;
 mod servers;

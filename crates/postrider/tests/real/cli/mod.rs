@@ -8,5 +8,4 @@ mod roles;
 mod sample_output;
 mod security_review;
 mod terminal;
-mod without_servers;
 mod xtask_slot;

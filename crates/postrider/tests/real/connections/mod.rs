@@ -7,6 +7,5 @@ mod logins;
 mod outages;
 mod pooler;
 mod session_settings;
-mod settings;
 mod standby;
 mod tls;

@@ -1,8 +1,3 @@
-//! The files in `dist/`, the systemd integration, shell completions and manual pages.
+//! The files in `dist/` whose tests need servers or tools.
 
-mod completions;
-mod containers;
-mod debian;
 mod helm;
-#[cfg(target_os = "linux")]
-mod systemd_notify;

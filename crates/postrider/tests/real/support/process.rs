@@ -121,10 +121,3 @@ pub(crate) fn assert_no_secrets(text: &str) {
 pub(crate) async fn observe_for(duration: Duration) {
     tokio::time::sleep(duration).await;
 }
-
-/// Runs the binary with only the given environment variables.
-pub(crate) fn postrider(variables: &[(&str, &str)], args: &[&str]) -> std::process::Output {
-    let mut command = std::process::Command::new(BINARY);
-    command.env_clear().envs(variables.iter().copied()).args(args);
-    command.output().expect("start the binary")
-}

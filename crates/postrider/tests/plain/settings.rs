@@ -1,4 +1,4 @@
-//! How `postrider config` reads URLs and variables. These tests open no connection.
+//! How `postrider config` reads URLs and variables.
 
 use crate::support::postrider;
 

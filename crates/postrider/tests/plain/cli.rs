@@ -1,4 +1,4 @@
-//! Usage errors, exit codes and password masking. These tests need no servers.
+//! Usage errors, exit codes and password masking.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,6 @@
-//! Tests process control, with a shell script in place of the relay.
+//! Tests process control, with a shell script in place of the relay. The tests read `/proc`.
+
+#![cfg(target_os = "linux")]
 
 use std::path::{Path, PathBuf};
 
