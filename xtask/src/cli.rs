@@ -44,7 +44,7 @@ impl Cli {
 /// The arguments of a command that may have to install packages.
 #[derive(clap::Args)]
 pub struct Consent {
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }

@@ -50,7 +50,10 @@ impl Program {
         let target = own.ancestors().nth(2).context("find the target directory")?;
         let mut program =
             workspace::command(target.join(if release { "release" } else { "debug" }).join(self.name));
-        program.args(std::env::args_os().skip(1)).env(permission::MAY_DOWNLOAD, "1");
+        program.args(std::env::args_os().skip(1));
+        if permission::may_download() {
+            program.env(permission::MAY_DOWNLOAD, "1");
+        }
         for (name, _) in std::env::vars_os().filter(|(name, _)| is_users_setting(&name.to_string_lossy())) {
             program.env_remove(name);
         }

@@ -2,18 +2,22 @@
 
 use anyhow::Result;
 use provision::versions::Versions;
-use provision::{Tool, interactive, permission};
+use provision::{Tool, interactive};
 use xtask::cli::{
     BenchArgs, ChaosArgs, CompatArgs, Consent, DemoArgs, DistArgs, HttpLoadArgs, InteropArgs, ModelArgs,
-    Part, Task, TestArgs,
+    Other, Part, Task, TestArgs,
 };
 
 /// Finds or installs what `task` needs.
 pub(crate) fn provide(task: &Task) -> Result<()> {
     // Report an invalid choice of servers before any work starts.
     Versions::selected()?;
-    permission::allow_downloads();
+    interactive::assume_downloads(false);
     match task {
+        Task::Bench(BenchArgs { against: Some(Other::Debezium), yes, .. }) => {
+            interactive::downloads(*yes)?;
+            interactive::servers(*yes).map(drop)
+        }
         Task::Demo(DemoArgs { yes, .. })
         | Task::Bench(BenchArgs { yes, .. })
         | Task::HttpLoad(HttpLoadArgs { yes, .. })
@@ -22,6 +26,7 @@ pub(crate) fn provide(task: &Task) -> Result<()> {
         | Task::Servers(Consent { yes }) => interactive::servers(*yes).map(drop),
         Task::Logins => interactive::servers(false).map(drop),
         Task::Shop(Consent { yes }) => {
+            interactive::downloads(*yes)?;
             interactive::servers(*yes)?;
             interactive::tools(&[Tool::VENV, Tool::NPM], *yes)
         }
@@ -35,6 +40,7 @@ pub(crate) fn provide(task: &Task) -> Result<()> {
         | Task::Picture(Consent { yes }) => interactive::servers_and_languages(*yes).map(drop),
         Task::Alerts(Consent { yes }) => interactive::servers_and_prometheus(*yes),
         Task::Failover(arguments) => everything(arguments.yes),
+        Task::Book | Task::Semver | Task::Dashboard { schema: true } => interactive::downloads(false),
         Task::Ci => everything(true),
         Task::Test(arguments) => tests(arguments),
         _ => Ok(()),

@@ -30,11 +30,7 @@ pub(crate) fn installation(
         return Ok(prefix);
     }
     permission::check_download(spec)?;
-    let cache = folder(name);
-    fs::create_dir_all(&cache).with_context(|| format!("create {}", cache.display()))?;
-    ensure!(is_own(&cache), "use {}: it is owned by another user", cache.display());
-
-    let prefix = prefix(&cache, spec);
+    let prefix = prefix(&create(name)?, spec);
     let marker = prefix.join(MARKER);
     let _lock = Lock::take(name)?;
     if !marker.exists() {
@@ -45,6 +41,19 @@ pub(crate) fn installation(
         fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     }
     Ok(prefix)
+}
+
+/// Creates the cache `name` unless it exists, and returns its directory.
+pub(crate) fn create(name: &str) -> Result<PathBuf> {
+    let cache = folder(name);
+    fs::create_dir_all(&cache).with_context(|| format!("create {}", cache.display()))?;
+    ensure!(is_own(&cache), "use {}: it is owned by another user", cache.display());
+    Ok(cache)
+}
+
+/// Whether this user has created the cache `name`.
+pub(crate) fn exists(name: &str) -> bool {
+    is_own(&folder(name))
 }
 
 /// A cache is outside the home directory because the servers' users must be able to read it.

@@ -83,6 +83,14 @@ pub fn servers(agree: impl FnOnce(&[String]) -> Result<bool>) -> Result<Servers>
     available_servers()
 }
 
+/// Whether [`servers`] may have to download a server, as opposed to finding it or installing a system package.
+fn may_download_servers() -> Result<bool> {
+    let versions = Versions::selected()?;
+    let has_source = apt::exists() || binaries::on_path("micromamba") || binaries::on_path("docker");
+    let lacks_default = !apt::usable() && !missing_servers(&versions).is_empty();
+    Ok(versions != Versions::default() || lacks_default && has_source)
+}
+
 /// Returns where the selected servers come from after a call of [`servers`].
 pub fn available_servers() -> Result<Servers> {
     let versions = Versions::selected()?;

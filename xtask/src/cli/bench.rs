@@ -51,7 +51,7 @@ pub struct BenchArgs {
     /// Compare with another program instead
     #[arg(long, value_name = "PROGRAM")]
     pub against: Option<Other>,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
@@ -86,7 +86,7 @@ pub struct HttpLoadArgs {
     /// Number of runs per measurement; the median is reported
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=99))]
     pub runs: u32,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }

@@ -29,7 +29,7 @@ pub struct TestArgs {
     /// Print the names of the selected tests without running them
     #[arg(long)]
     pub list: bool,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
     /// Run `cargo test` with these arguments, ignoring tiers
@@ -52,7 +52,7 @@ pub struct CompatArgs {
     /// Print the names of the selected tests without running them
     #[arg(long)]
     pub list: bool,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }

@@ -11,7 +11,7 @@ pub struct DistArgs {
     /// Build only this part
     #[arg(long, value_name = "PART")]
     pub only: Option<Part>,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }

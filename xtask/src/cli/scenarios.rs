@@ -19,7 +19,7 @@ pub struct DemoArgs {
     /// Where the relay reads events from: `wal`, or `polling` on a server without logical replication
     #[arg(long, default_value = "wal", value_parser = SOURCES)]
     pub source: String,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
@@ -45,7 +45,7 @@ pub struct ChaosArgs {
     /// Test this `postrider` binary instead of building one
     #[arg(long, value_name = "PATH")]
     pub binary: Option<PathBuf>,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
@@ -80,7 +80,7 @@ pub struct ModelArgs {
     /// Continue after a failure
     #[arg(long)]
     pub keep_going: bool,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
@@ -97,7 +97,7 @@ pub struct FailoverArgs {
     /// Use Patroni's strict synchronous mode, and check that no successful commit and no delivered event is lost
     #[arg(long)]
     pub synchronous: bool,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
@@ -107,7 +107,7 @@ pub struct FailoverArgs {
 pub struct InteropArgs {
     /// Test only this framework, or `inbox` for the inbox clients in other languages
     pub name: Option<String>,
-    /// Install missing packages without asking
+    /// Install or download missing servers and tools without asking
     #[arg(long)]
     pub yes: bool,
 }
