@@ -25,7 +25,7 @@ async fn the_helpers_set_the_baseline_unless_it_is_fixed() -> Result<()> {
     assert!(inbox.record_failure(&env.sql, failed("\0"), "no paper").await?.is_some());
 
     #[cfg(feature = "sqlx")]
-    let mut connection = <sqlx::PgConnection as sqlx::Connection>::connect(&env.urls.database).await?;
+    let mut connection = <sqlx::PgConnection as sqlx::Connection>::connect(env.sqlx_url().await?).await?;
     #[cfg(feature = "sqlx")]
     {
         inbox.record_failure_sqlx(&mut connection, failed("b"), "no paper").await?;

@@ -87,7 +87,7 @@ async fn tokio_postgres_writes_events() -> Result<()> {
 #[tokio::test]
 async fn sqlx_writes_events() -> Result<()> {
     let env = TestEnv::without_parking("emit sqlx").await?;
-    let pool = sqlx::PgPool::connect(&env.urls.database).await?;
+    let pool = sqlx::PgPool::connect(env.sqlx_url().await?).await?;
     let error = postrider_inbox::sqlx::emit(&mut pool.begin().await?, event("placed")).await.unwrap_err();
     assert!(error.to_string().ends_with("run `postrider init`"), "{error}");
     env.sql.batch_execute(SCHEMA).await?;

@@ -56,6 +56,13 @@ impl TestEnv {
         Ok(Self { scope, sql, queue, settings, urls })
     }
 
+    /// The database's URL for sqlx, which logs in with the time zone `UTC`.
+    #[cfg(feature = "sqlx")]
+    pub(crate) async fn sqlx_url(&self) -> Result<&str> {
+        self.sql.require_time_zones().await?;
+        Ok(&self.urls.database)
+    }
+
     pub(crate) async fn open_parking(&self) -> Result<Queue> {
         Queue::declare(self.queue.url(), &self.settings.parking_key, QueueKind::Classic, &[]).await
     }

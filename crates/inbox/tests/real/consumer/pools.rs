@@ -47,7 +47,7 @@ fn consumer(env: &TestEnv, pool: &PgPool) -> Consumer<PgPool, Handler> {
 async fn a_handler_cannot_break_the_transaction_or_the_pool() -> Result<()> {
     let mut env = TestEnv::new("pool handlers").await?;
     (env.settings.attempts, env.settings.check_sequence) = (2, true);
-    let pool = PgPoolOptions::new().max_connections(1).connect(&env.urls.database).await?;
+    let pool = PgPoolOptions::new().max_connections(1).connect(env.sqlx_url().await?).await?;
     let kinds = ["good", "commit", "good", "rollback", "select 1 / 0", "unique", "leak", "good"];
     for (round, batch_size) in [(1, 1), (2, 4)] {
         let messages = kinds.iter().enumerate().map(|(n, kind)| sequenced(&format!("{round}.{n}"), 1, kind));
@@ -65,7 +65,7 @@ async fn a_handler_cannot_break_the_transaction_or_the_pool() -> Result<()> {
 #[tokio::test]
 async fn one_connection_serves_a_slow_handler_and_keeps_its_settings() -> Result<()> {
     let env = TestEnv::new("pool of one").await?;
-    let pool = PgPoolOptions::new().max_connections(1).connect(&env.urls.database).await?;
+    let pool = PgPoolOptions::new().max_connections(1).connect(env.sqlx_url().await?).await?;
     pool.execute("set statement_timeout = '77s'").await?;
     env.publish(vec![message("E-1", "slow")]).await?;
     let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
@@ -85,7 +85,8 @@ async fn a_pool_of_silent_connections_is_replaced() -> Result<()> {
             env.settings.handle_limit = 3 * TIMEOUT;
         }
         let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
-        let pool = PgPoolOptions::new().min_connections(4).connect(&link.through(&env.urls.database)).await?;
+        let pool =
+            PgPoolOptions::new().min_connections(4).connect(&link.through(env.sqlx_url().await?)).await?;
         let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
         recovers_from_silence(&env, &link, running, lingers).await
     };
@@ -97,7 +98,7 @@ async fn a_pool_of_silent_connections_is_replaced() -> Result<()> {
 #[tokio::test]
 async fn slow_handlers_finish_after_one_has_lost_its_session() -> Result<()> {
     let env = TestEnv::new("pool slow pair").await?;
-    let pool = PgPool::connect(&env.urls.database).await?;
+    let pool = PgPool::connect(env.sqlx_url().await?).await?;
     env.publish(vec![message("E-1", "slow"), message("E-2", "slow")]).await?;
     let _running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
     let handlers =
@@ -128,7 +129,7 @@ async fn leave_a_heartbeat_waiting(env: &TestEnv, running: &Running) -> Result<(
 #[tokio::test]
 async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<()> {
     let env = TestEnv::new("pool late heartbeat").await?;
-    let pool = PgPool::connect(&env.urls.database).await?;
+    let pool = PgPool::connect(env.sqlx_url().await?).await?;
     let running = Running::start(consumer(&env, &pool));
     let (blocker, backend) = leave_a_heartbeat_waiting(&env, &running).await?;
     blocker.batch_execute("commit").await?;
@@ -141,7 +142,7 @@ async fn a_heartbeat_that_outlasts_its_attempt_keeps_its_connection() -> Result<
 #[tokio::test]
 async fn a_failed_heartbeat_does_not_change_the_status() -> Result<()> {
     let env = TestEnv::new("pool failed heartbeat").await?;
-    let pool = PgPool::connect(&env.urls.database).await?;
+    let pool = PgPool::connect(env.sqlx_url().await?).await?;
     let running = Running::start(consumer(&env, &pool).database_timeout(TIMEOUT));
     let _blocker = leave_a_heartbeat_waiting(&env, &running).await?;
     for _ in 0..60 {

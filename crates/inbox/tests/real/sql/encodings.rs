@@ -47,6 +47,7 @@ async fn single_phase_and_two_phase_failures_are_recorded() -> Result<()> {
 #[tokio::test]
 async fn sqlx_failure_is_recorded() -> Result<()> {
     let url = latin("latin sqlx").await?;
+    Sql::connect(&url).await?.require_time_zones().await?;
     let pool = sqlx::PgPool::connect(&url).await?;
     let mut connection = pool.acquire().await?;
     let inbox = Inbox::new("worker");

@@ -11,6 +11,8 @@ const REPORT: &str = "create table report as select 6::bigint as counter";
 const WORK: &str = "update report set counter = counter + 1";
 
 async fn pool(db: &InboxDatabase) -> Result<PgPool> {
+    // sqlx logs in with the time zone `UTC`.
+    db.connect().await?.require_time_zones().await?;
     PgPoolOptions::new().max_connections(2).connect(&db.scope.admin_url()).await.context("connect with sqlx")
 }
 

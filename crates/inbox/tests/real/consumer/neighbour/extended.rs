@@ -25,7 +25,7 @@ fn consumer<H: HandleSqlx>(env: &TestEnv, pool: &sqlx::PgPool, handler: H) -> Co
 #[tokio::test]
 async fn a_message_is_claimed_once() -> Result<()> {
     let env = TestEnv::new("sqlx 0.9 claims").await?;
-    let (pool, inbox) = (sqlx::PgPool::connect(&env.urls.database).await?, Inbox::new("worker"));
+    let (pool, inbox) = (sqlx::PgPool::connect(env.sqlx_url().await?).await?, Inbox::new("worker"));
     let failed =
         inbox.record_failure_sqlx_0_9(&mut *pool.acquire().await?, Message::new("E-1"), "no paper").await?;
     assert_eq!(failed.map(|failed| failed.attempts), Some(1));

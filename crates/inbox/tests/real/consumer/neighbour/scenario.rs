@@ -92,7 +92,7 @@ async fn prepare(test: &str, connections: u32) -> Result<(TestEnv, PgPool)> {
     let mut env = TestEnv::new(test).await?;
     (env.settings.workers, env.settings.attempts) = (4, 100);
     env.sql.batch_execute(TABLES).await?;
-    let pool = PgPoolOptions::new().max_connections(connections).connect(&env.urls.database).await?;
+    let pool = PgPoolOptions::new().max_connections(connections).connect(env.sqlx_url().await?).await?;
     Ok((env, pool))
 }
 
