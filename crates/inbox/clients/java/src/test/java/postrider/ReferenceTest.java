@@ -30,14 +30,14 @@ class ReferenceTest {
         assertEquals(List.of(), documented.stream().filter(it -> !declared.contains(it)).toList(), "not in the code");
     }
 
-    /** The code spans in the first column of each type's table. */
+    /** The code spans in each type's list. */
     private static Set<String> documented() throws Exception {
         var page = Path.of(System.getenv().getOrDefault("DOCS", "../../../../docs"), "api-java.md");
         var members = new TreeSet<String>();
         for (var section : Files.readString(page).split("\n## ")) {
             var type = section.lines().findFirst().orElseThrow();
-            section.lines().filter(line -> line.startsWith("| `"))
-                    .flatMap(row -> Pattern.compile("`(.+?)`").matcher(row.split("\\|")[1]).results())
+            section.lines().filter(line -> line.startsWith("- `"))
+                    .flatMap(item -> Pattern.compile("`(.+?)`").matcher(item).results())
                     .forEach(span -> members.add(type + ": " + span.group(1)));
         }
         return members;
