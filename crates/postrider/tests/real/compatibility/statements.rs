@@ -79,6 +79,8 @@ async fn each_file_can_be_prepared_on_the_schemas_that_it_claims() -> Result<()>
     read_statements(Path::new(SOURCES), &mut statements)?;
     ensure!(!statements.is_empty(), "{SOURCES} has no SQL files");
     let env = TestEnv::uninitialized(Scope::shared("statements").await?).await?;
+    // The functions of earlier releases set the time zone `UTC`.
+    env.sql.require_time_zones().await?;
 
     // A release has one dump for each source, and a statement may need the objects of either.
     let current = ["schema", "coverage", "polling", "inbox", "inbox_deferred"]
