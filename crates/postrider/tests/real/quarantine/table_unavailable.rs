@@ -47,6 +47,8 @@ async fn locked_table_does_not_block_other_events_until_the_buffer_is_full() -> 
     let mut env = TestEnv::new("quarantine locked").await?;
     env.program =
         env.program.clone().set("limits.in_flight_events", "40").set("quarantine.burst_events", "1000");
+    // The relay prunes the quarantine just after it has become ready, and that statement could meet the lock first.
+    env.program = env.program.clone().set("quarantine.retention_days", "0");
     let mut relay = env.start_relay().await?;
     let lock = env.scope.connect().await?;
     lock.batch_execute("begin; lock table postrider.quarantine in access exclusive mode").await?;
