@@ -6,7 +6,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{Servers, Tool, advice, cache, permission, temporary};
 
-/// This empty cache records that the user has agreed to downloads. It lies beside them, and so is forgotten with them.
+/// This empty cache records that the user has agreed to downloads. It is in the same temporary directory as the
+/// downloads, so xtask asks again after that directory has been emptied.
 const AGREED: &str = "postrider-downloads-agreed";
 
 /// Permits downloads without a question if the user has passed `--yes`, has agreed before, or has no terminal.
@@ -55,7 +56,7 @@ pub fn servers_and_prometheus(yes: bool) -> Result<()> {
     crate::servers_and_prometheus(|lines| consent(lines, yes))
 }
 
-/// Installs the missing ones of `tools`, which are package managers that will download more.
+/// Installs the missing ones of `tools`. It also asks about downloads, because the commands use these tools to fetch packages.
 pub fn tools(tools: &[Tool], yes: bool) -> Result<()> {
     downloads(yes)?;
     crate::tools(tools, |lines| consent(lines, yes))
