@@ -23,6 +23,7 @@ pub(crate) enum Release {
     V0_4,
     V0_5,
     V0_6,
+    V0_7,
 }
 
 impl Release {
@@ -31,6 +32,7 @@ impl Release {
             Self::V0_4 => "4fbec4a7",
             Self::V0_5 => "0867ab51",
             Self::V0_6 => "f2b0323f",
+            Self::V0_7 => "98137d34",
         }
     }
 }
@@ -149,7 +151,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 3] = [const { OnceCell::const_new() }; 3];
+        static CHECKOUTS: [OnceCell<PathBuf>; 4] = [const { OnceCell::const_new() }; 4];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;
