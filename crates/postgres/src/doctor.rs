@@ -69,9 +69,9 @@ pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Re
             }
             findings.extend(standby_settings(&inspection));
             findings.extend(unattended_triggers(admin, target).await?);
-            let mut hosts = check_other_hosts(admin, target.slot()).await;
-            hosts.retain(|finding| source == Source::Wal || finding.cause != FindingCode::StandbySlot);
-            findings.extend(hosts);
+            findings.extend(
+                check_other_hosts(admin, Some(target.slot()).filter(|_| source == Source::Wal)).await,
+            );
         }
         // The missing privilege is already among the findings.
         Err(Error::Stop(problem)) if problem.reason == Reason::Rights && !findings.is_empty() => {}

@@ -187,6 +187,12 @@ impl Endpoint {
         &self.vhost
     }
 
+    /// The host's name and the port.
+    #[doc(hidden)]
+    pub fn host_name(&self) -> (&str, u16) {
+        (&self.host, self.port)
+    }
+
     /// The user to log in as.
     pub fn login(&self) -> &str {
         if self.user.is_empty() { "guest" } else { &self.user }

@@ -146,6 +146,15 @@ impl Server {
         &self.database
     }
 
+    /// The name and port of each host whose addresses have to be looked up.
+    #[doc(hidden)]
+    pub fn host_names(&self) -> impl Iterator<Item = (&str, u16)> {
+        self.hosts.iter().filter_map(|host| match host {
+            Host::Tcp(name, None, port) => Some((name.as_str(), *port)),
+            Host::Tcp(..) | Host::Unix(..) => None,
+        })
+    }
+
     /// A URL without secrets, for logs.
     pub fn redacted(&self) -> String {
         let hosts: Vec<String> = self.hosts.iter().map(Host::to_string).collect();

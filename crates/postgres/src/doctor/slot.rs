@@ -208,25 +208,27 @@ fn not_synchronized(target: &RelayTarget, inspection: &Inspection) -> Finding {
 }
 
 /// Checks whether the relay could continue on each other host of the connection string. These findings have no executable
-/// fix, because `doctor --fix` is piped to the primary.
-pub(super) async fn check_other_hosts(admin: &Admin, slot: &str) -> Vec<Finding> {
+/// fix, because `doctor --fix` is piped to the primary. A polling relay has no `slot`.
+pub(super) async fn check_other_hosts(admin: &Admin, slot: Option<&str>) -> Vec<Finding> {
     let findings = admin.other_hosts().map(|host| async move {
         check_host(admin, host, slot).await.unwrap_or_else(|error| {
             let why = format!("the relay may be unable to continue there after a failover: {error}");
-            let what = format!("the slot on {host} could not be checked");
+            let object = if slot.is_some() { "the slot on" } else { "the host" };
+            let what = format!("{object} {host} could not be checked");
             Some(Finding::warning(FindingCode::StandbySlot, what, why))
         })
     });
     join_all(findings).await.into_iter().flatten().collect()
 }
 
-async fn check_host(admin: &Admin, host: &Host, slot: &str) -> Result<Option<Finding>, Error> {
+async fn check_host(admin: &Admin, host: &Host, slot: Option<&str>) -> Result<Option<Finding>, Error> {
     let Some(ours) = &admin.0.primary else { return Ok(None) };
     let other = Admin::connect_any_role(&admin.0.server, host).await?;
     if let Some(theirs) = &other.0.primary {
         let what = describe_two_primaries(&admin.endpoint(), ours, host, theirs);
         return Ok((theirs != ours).then(|| Finding::warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES)));
     }
+    let Some(slot) = slot else { return Ok(None) };
     let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
     let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
                           the slot synchronization of PostgreSQL or your cluster manager";

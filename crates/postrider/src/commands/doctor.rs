@@ -1,5 +1,6 @@
 //! `postrider doctor`: checks whether a relay can run safely, and suggests a fix for each problem.
 
+mod addresses;
 mod certificates;
 mod clock;
 mod definitions;
@@ -39,11 +40,12 @@ pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<Exit
     let usage =
         rabbitmq::Usage { is_relay_ready: relay.as_ref().is_ok_and(|relay| relay.ready), destinations };
     let broker = Box::pin(rabbitmq::check(config, &usage)).await;
+    let addresses = Box::pin(addresses::check(config)).await;
     let paused = relay.ok().and_then(paused::check);
     let token = http::check_token_file(config)
         .err()
         .map(|error| Finding::postgres(Code::Configuration, Level::Error, format!("failed to {error}"), ""));
-    findings.extend(broker.into_iter().chain(paused).chain(token));
+    findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token));
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

@@ -3,12 +3,15 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use postrider_credentials::internal::{Keepalive, advice_for};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -16,6 +19,9 @@ use super::socket::Duplex;
 use super::tls;
 use crate::endpoint::{Endpoint, TlsFiles};
 use crate::outage::{Outage, OutageKind, with_timeout};
+
+/// How long an address may stay silent before the next one is tried beside it (RFC 8305, section 5).
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// Opens a stream to the endpoint, with TLS if its scheme is `amqps`.
 pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Duplex>, Outage> {
@@ -69,15 +75,19 @@ pub(crate) async fn connect_tcp<S, E: Display, F: Future<Output = Result<S, E>>>
         None => None,
     };
     let unreachable = |why: &dyn Display| Outage::new(OutageKind::Unreachable, format!("{step}: {why}"));
-    let mut stream = Err(unreachable(&"it has no address"));
-    for address in addresses {
-        let attempt = async { connect(address).await.map_err(|error| unreachable(&error)) };
-        stream = with_timeout(limit, &step, attempt).await;
-        if stream.is_ok() {
-            break;
+    let mut failure = unreachable(&"it has no address");
+    let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
+    loop {
+        if let Some(address) = addresses.next() {
+            attempts.push(with_timeout(limit, &step, connect(address).map_err(|error| unreachable(&error))));
+        }
+        match timeout(NEXT_ADDRESS_AFTER, attempts.next()).await {
+            Ok(Some(Ok(stream))) => return Ok((stream, config)),
+            Ok(Some(Err(outage))) => failure = outage,
+            Ok(None) => return Err(failure),
+            Err(_) => {}
         }
     }
-    Ok((stream?, config))
 }
 
 async fn resolve(endpoint: &Endpoint) -> Result<Vec<SocketAddr>, Outage> {

@@ -22,6 +22,8 @@ use crate::settings::Settings;
 
 /// The routing key of the test message.
 const ROUTING_KEY: &str = "postrider.doctor";
+/// More than an Ethernet packet holds, and less than the smallest frame that lapin accepts.
+const PADDING_BYTES: usize = 7500;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for lapin to report why a channel was closed.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(2);
@@ -140,10 +142,27 @@ async fn check_exchange(connection: &Connection, settings: &Settings) -> Result<
     }
     // `try_write` reads errors from the event stream, so it must precede anything else that can be refused.
     let write = try_write(connection, &mut events, &settings.exchange, ROUTING_KEY).await?;
+    if !matches!(write, WriteFound::Blocked(_)) {
+        send_large_packets(connection, &passive).await?;
+    }
     // A blocked connection would not answer the declaration.
     let redeclare = settings.declare && !matches!(write, WriteFound::Blocked(_));
     let exchange = if redeclare { try_declare(connection, settings).await? } else { ExchangeFound::There };
     Ok(Inspection { exchange, write: Some(write), channel_max })
+}
+
+/// Reveals a network path that passes the login but drops larger packets. The broker ignores the arguments of a passive
+/// declaration, and even a refusal shows that they have arrived.
+async fn send_large_packets(connection: &Connection, passive: &Settings) -> Result<(), Outage> {
+    let mut padding = FieldTable::default();
+    padding.insert("padding".into(), AMQPValue::LongString(vec![b' '; PADDING_BYTES].into()));
+    let mut settings = passive.clone();
+    if settings.exchange.is_empty() {
+        "amq.direct".clone_into(&mut settings.exchange);
+    }
+    declare_with(connection, &settings, padding)
+        .await
+        .or_else(|error| refusal("find the exchange", &error).map(drop))
 }
 
 /// Declares the exchange, or checks that it exists. The default exchange always exists and cannot be declared.

@@ -25,7 +25,7 @@ use crate::config::{Config, RabbitMq, build};
 use crate::http_client::management::{Management, Unauthorized};
 use crate::metrics::Side;
 
-/// Applies once to all AMQP checks together, and once to the management API checks.
+/// Applies separately to the inspection of each endpoint, to the further AMQP checks, and to the management API checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -45,14 +45,7 @@ pub(super) async fn check(config: &Config, usage: &Usage) -> Vec<Finding> {
             return vec![Finding::broker(Code::Configuration, Level::Error, what, "")];
         }
     };
-    let mut findings = Vec::new();
-    if timeout(CHECK_TIMEOUT, Box::pin(check_endpoints(&settings, config, usage, &mut findings)))
-        .await
-        .is_err()
-    {
-        let what = "the broker does not answer";
-        findings.push(Finding::broker(Code::BrokerUnreachable, Level::Error, what, "check rabbitmq.url"));
-    }
+    let mut findings = Box::pin(check_endpoints(&settings, config, usage)).await;
     findings.extend(check_queues(config, &settings).await);
     // An exchange without any queue is reported only once.
     if findings.iter().all(|finding| finding.code != Some(Code::Unbound)) {
@@ -70,45 +63,78 @@ fn unrouted_level(config: &Config) -> Level {
 /// The maximum number of `[[route]]` exchanges to check. Each needs a connection within [`CHECK_TIMEOUT`].
 const ROUTES_MAX: usize = 20;
 
-/// Tries the endpoints in order and checks the first one that accepts the connection.
-async fn check_endpoints(settings: &Settings, config: &Config, usage: &Usage, findings: &mut Vec<Finding>) {
-    let rabbitmq = &config.rabbitmq;
+/// Connects to every endpoint, and checks the first one that accepts the connection. The relay needs only one, so the
+/// failures of the others are then warnings.
+async fn check_endpoints(settings: &Settings, config: &Config, usage: &Usage) -> Vec<Finding> {
+    let (mut usable, mut failures) = (None, Vec::new());
     for endpoint in &settings.endpoints {
-        match Box::pin(inspect(endpoint, settings)).await {
-            Ok(inspection) => {
-                findings.extend(inspection_findings(&inspection, endpoint, settings, rabbitmq));
-                let series = Box::pin(release_series(endpoint, settings)).await;
-                findings.extend(series.ok().flatten().and_then(versions::rabbitmq));
-                let routes = config.routes.iter().map(|route| &route.config.rabbitmq);
-                let others: BTreeMap<_, _> = routes.map(|route| (route.fixed_exchange(), route)).collect();
-                for rabbitmq in others.into_values().take(ROUTES_MAX) {
-                    findings.extend(check_route(endpoint, settings, rabbitmq).await);
-                }
-                let is_missing = matches!(inspection.exchange, ExchangeFound::Missing(_));
-                if is_missing && settings.declare {
-                    findings.extend(check_creation(endpoint, settings).await);
-                }
-                if findings.iter().all(|finding| finding.level != Level::Error) {
-                    findings.extend(routing::check(endpoint, settings, &usage.destinations).await);
-                }
-                findings.extend(Box::pin(check_publisher(endpoint, settings, config, usage)).await);
-                findings.extend(match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
-                    Ok(chains) => certificates::check(Side::Broker, &chains.server, &chains.client),
-                    Err(outage) => vec![outage_finding(&outage, endpoint)],
-                });
-                return;
-            }
-            Err(outage)
-                if outage.kind == OutageKind::Broken && has_small_frames(endpoint, settings).await =>
-            {
-                let what = format!("frame_max of the broker is below {REQUIRED_FRAME_MAX}");
-                let why = "the relay can still publish, but doctor cannot check the exchange";
-                findings.push(Finding::broker(Code::SmallFrames, Level::Warning, what, why));
-                return;
-            }
-            Err(outage) => findings.push(outage_finding(&outage, endpoint)),
+        match timeout(CHECK_TIMEOUT, Box::pin(inspect_endpoint(endpoint, settings))).await {
+            Ok(Ok(inspection)) => usable = usable.or(Some((endpoint, inspection))),
+            Ok(Err(outage)) => failures.push(outage_finding(&outage, endpoint)),
+            Err(_) => failures.push(silence_finding(endpoint)),
         }
     }
+    let Some((endpoint, inspection)) = usable else { return failures };
+    let mut findings: Vec<_> =
+        failures.into_iter().map(|failure| Finding { level: Level::Warning, ..failure }).collect();
+    if let Some(inspection) = inspection {
+        let checks = check_broker(endpoint, &inspection, settings, config, usage, &mut findings);
+        if timeout(CHECK_TIMEOUT, Box::pin(checks)).await.is_err() {
+            findings.push(silence_finding(endpoint));
+        }
+    } else {
+        let what = format!("frame_max of the broker is below {REQUIRED_FRAME_MAX}");
+        let why = "the relay can still publish, but doctor cannot check the exchange";
+        findings.push(Finding::broker(Code::SmallFrames, Level::Warning, what, why));
+    }
+    findings
+}
+
+/// Returns `None` if the relay can use the endpoint, but its frames are too small for an inspection.
+async fn inspect_endpoint(endpoint: &Endpoint, settings: &Settings) -> Result<Option<Inspection>, Outage> {
+    match Box::pin(inspect(endpoint, settings)).await {
+        Err(outage) if outage.kind == OutageKind::Broken && has_small_frames(endpoint, settings).await => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+fn silence_finding(endpoint: &Endpoint) -> Finding {
+    let (host, port) = endpoint.host_name();
+    let why = format!("check rabbitmq.url, and the network path to port {port} of {host}");
+    Finding::broker(Code::BrokerUnreachable, Level::Error, "the broker does not answer", why)
+}
+
+/// Runs all checks through an endpoint that has accepted a connection.
+async fn check_broker(
+    endpoint: &Endpoint,
+    inspection: &Inspection,
+    settings: &Settings,
+    config: &Config,
+    usage: &Usage,
+    findings: &mut Vec<Finding>,
+) {
+    findings.extend(inspection_findings(inspection, endpoint, settings, &config.rabbitmq));
+    let series = Box::pin(release_series(endpoint, settings)).await;
+    findings.extend(series.ok().flatten().and_then(versions::rabbitmq));
+    let routes = config.routes.iter().map(|route| &route.config.rabbitmq);
+    let others: BTreeMap<_, _> = routes.map(|route| (route.fixed_exchange(), route)).collect();
+    for rabbitmq in others.into_values().take(ROUTES_MAX) {
+        findings.extend(check_route(endpoint, settings, rabbitmq).await);
+    }
+    let is_missing = matches!(inspection.exchange, ExchangeFound::Missing(_));
+    if is_missing && settings.declare {
+        findings.extend(check_creation(endpoint, settings).await);
+    }
+    if findings.iter().all(|finding| finding.level != Level::Error) {
+        findings.extend(routing::check(endpoint, settings, &usage.destinations).await);
+    }
+    findings.extend(Box::pin(check_publisher(endpoint, settings, config, usage)).await);
+    findings.extend(match Box::pin(postrider_rabbitmq::certificates(endpoint)).await {
+        Ok(chains) => certificates::check(Side::Broker, &chains.server, &chains.client),
+        Err(outage) => vec![outage_finding(&outage, endpoint)],
+    });
 }
 
 /// Checks that the relay could declare the missing exchange, and then publish to it.
