@@ -5,6 +5,7 @@
 
 pub(crate) mod backfill;
 pub(crate) mod failover;
+pub mod handover;
 pub(crate) mod polling;
 pub(crate) mod wal;
 

@@ -3,6 +3,8 @@
 //! Each iteration executes the state machine's outputs, then waits for one input or the next deadline. All
 //! decisions about events are made by the state machine.
 
+mod broker_probe;
+mod handover;
 mod readiness;
 mod takeover;
 
@@ -26,6 +28,7 @@ use crate::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
 use crate::traces::Traces;
+use handover::Handover;
 use readiness::PUBLISH_EVERY;
 use takeover::Takeover;
 
@@ -77,6 +80,7 @@ pub(crate) struct MainLoop<S> {
     quarantine_error: Option<String>,
     maintenance: Maintenance,
     takeover: Takeover,
+    handover: Handover,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     traces: Option<Traces>,
@@ -122,7 +126,8 @@ impl<S: EventSource> MainLoop<S> {
             quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
             maintenance: Maintenance::new(config, target, Arc::clone(&health_state)),
-            takeover: Takeover::start(config)?,
+            takeover: Takeover::start(config, S::HANDS_OVER)?,
+            handover: Handover::new(config)?,
             health_state,
             metrics,
             traces,
@@ -176,6 +181,7 @@ impl<S: EventSource> MainLoop<S> {
             name = signals.next() => self.on_signal(name),
             event = self.publisher.next() => self.on_broker_event(event),
             (id, result) = self.quarantine.next() => self.on_task_result(id, result)?,
+            why = self.handover.due() => self.hand_over(&why),
             never = self.maintenance.run() => match never {},
             event = self.source.next(self.relay.accepting()), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
@@ -245,7 +251,10 @@ impl<S: EventSource> MainLoop<S> {
                 self.session = SessionState::CutOff;
                 self.relay.on_stream_cut();
             }
-            SourceEvent::Disconnected(cause) => self.on_disconnected(cause),
+            SourceEvent::Disconnected(cause) => {
+                self.on_disconnected(cause);
+                self.defer_to_other_standbys();
+            }
             SourceEvent::Fatal(problem) => return Err(problem),
         }
         Ok(())
@@ -311,6 +320,7 @@ impl<S: EventSource> MainLoop<S> {
         if std::mem::replace(&mut self.session, next).is_open() {
             self.quarantine.reset(None);
             self.maintenance.on_session_end();
+            self.handover.reset();
             self.relay.on_session_start(self.now());
         }
     }
@@ -353,6 +363,7 @@ impl<S: EventSource> MainLoop<S> {
             Event::Answer(result) => {
                 // A reader of `/events` may have connected while the loop was waiting.
                 self.relay.report_outcomes(self.health_state.events.has_readers());
+                self.handover.on_result(&result.end);
                 self.relay.on_publish_result(self.now(), &result);
             }
             Event::State(state) => {
@@ -380,6 +391,7 @@ impl<S: EventSource> MainLoop<S> {
 
     fn start_draining(&mut self) {
         self.drain_deadline = Some(Instant::now() + self.drain_timeout.saturating_sub(self.close_timeout()));
+        self.handover.reset();
         self.relay.drain();
     }
 

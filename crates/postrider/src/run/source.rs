@@ -30,6 +30,9 @@ use crate::health::NotReady;
 ///
 /// Positions must increase within a session, but they need not be WAL positions.
 pub(crate) trait EventSource {
+    /// Whether this process takes part in handovers. A command does not, because it ends when its events are sent.
+    const HANDS_OVER: bool = false;
+
     /// Waits for the next event. Frames are read only if `accepting` is true. Must be cancel safe.
     async fn next(&mut self, accepting: bool) -> SourceEvent;
 
@@ -48,6 +51,9 @@ pub(crate) trait EventSource {
 
     /// Ends the session immediately and schedules a new connection.
     fn disconnect(&mut self, why: &str) -> NoSession;
+
+    /// Releases the slot or the lease if this relay has it, and does not try to take it during `pause`.
+    fn stand_by(&mut self, pause: Duration) -> NoSession;
 
     /// Called when a quarantine job has found that the session's [`Fence`] no longer holds.
     fn on_fenced(&mut self, error: Error);

@@ -31,6 +31,7 @@ impl<S: EventSource> MainLoop<S> {
         if let Some(events) = self.maintenance.filter_watch.observe(now, &snapshot) {
             warn!(events, "outbox.only has ignored every event so far; check it with postrider preview");
         }
+        self.update_handover(now, &snapshot);
         let is_active = self.session.is_open();
         if is_active && !snapshot.quarantine_away {
             self.maintenance.set_quarantine_total(snapshot.quarantine_events);

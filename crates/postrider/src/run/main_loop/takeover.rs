@@ -1,27 +1,30 @@
 //! Finds out whether a standby could take over, by trying what only an active relay would otherwise do.
 //!
 //! A rolling update replaces the active relay once a new standby is ready, so that standby must not be ready on the
-//! strength of an ordinary login alone.
+//! strength of an ordinary login alone. A standby that could take over also answers the requests of [`super::handover`].
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::doctor::check_takeover;
-use postrider_postgres::{Admin, RelayTarget, Server};
-use postrider_rabbitmq::{Settings, State, WriteFound, inspect};
+use postrider_postgres::internal::source::handover::{is_requested, offer};
+use postrider_postgres::{Admin, Error, RelayTarget, Server};
+use postrider_rabbitmq::State;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
+use super::broker_probe::{Access, BrokerProbe};
 use super::{MainLoop, SessionState};
 use crate::config::{Config, ConfigError, build};
 use crate::health::NotReady;
-use crate::output::table::escape;
 use crate::run::source::NoSession;
 
 /// The pause after a successful probe. Each probe briefly uses a walsender.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// How often a standby looks for a request to take over. It is shorter than a request.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// Why a standby is not ready, with an explanation.
 type Obstacle = (NotReady, String);
@@ -29,7 +32,7 @@ type Obstacle = (NotReady, String);
 /// Probes both servers while the relay is a standby that is connected to the broker.
 pub(super) struct Takeover {
     wanted: watch::Sender<bool>,
-    status: watch::Receiver<Status>,
+    status: watch::Sender<Status>,
     has_been_active: bool,
     _probe: JoinSet<()>,
 }
@@ -37,15 +40,16 @@ pub(super) struct Takeover {
 struct Status {
     /// Whether the broker has ever accepted this relay's login and its permission to publish.
     can_publish: bool,
+    /// Whether this relay has handed over, and has not been able to use the broker since.
+    has_handed_over: bool,
     obstacle: Option<Obstacle>,
 }
 
 struct Probe {
     server: Server,
     target: RelayTarget,
-    broker: Settings,
-    /// False if the name of the exchange depends on the event.
-    knows_exchange: bool,
+    broker: BrokerProbe,
+    makes_offers: bool,
 }
 
 impl<S> MainLoop<S> {
@@ -64,17 +68,17 @@ impl<S> MainLoop<S> {
 }
 
 impl Takeover {
-    pub(super) fn start(config: &Config) -> Result<Self, ConfigError> {
+    pub(super) fn start(config: &Config, makes_offers: bool) -> Result<Self, ConfigError> {
         let probe = Probe {
             server: build::server(config)?,
             target: build::target(config)?,
-            broker: build::publisher(config)?,
-            knows_exchange: config.rabbitmq.exchange.constant().is_some(),
+            broker: BrokerProbe::new(config)?,
+            makes_offers,
         };
         let obstacle = Some((NotReady::Starting, "checking whether this standby could take over".to_owned()));
-        let (report, status) = watch::channel(Status { can_publish: false, obstacle });
+        let status = watch::Sender::new(Status { can_publish: false, has_handed_over: false, obstacle });
         let (wanted, mut task) = (watch::Sender::new(false), JoinSet::new());
-        task.spawn(probe.run(wanted.subscribe(), report));
+        task.spawn(probe.run(wanted.subscribe(), status.clone()));
         Ok(Self { wanted, status, has_been_active: false, _probe: task })
     }
 
@@ -89,6 +93,17 @@ impl Takeover {
         !is_standby || self.has_been_active || self.status.borrow().can_publish
     }
 
+    /// Keeps this relay from being ready until a probe of the broker succeeds.
+    pub(super) fn on_handover(&self, why: &str) {
+        self.status.send_modify(|status| {
+            (status.has_handed_over, status.obstacle) = (true, Some((NotReady::Broker, why.to_owned())));
+        });
+    }
+
+    pub(super) fn has_handed_over(&self) -> bool {
+        self.status.borrow().has_handed_over
+    }
+
     /// What the last probe has found.
     pub(super) fn obstacle(&self) -> Option<Obstacle> {
         self.status.borrow().obstacle.clone()
@@ -99,11 +114,10 @@ impl Probe {
     async fn run(self, mut wanted: watch::Receiver<bool>, report: watch::Sender<Status>) {
         let mut logged = None;
         while wanted.wait_for(|wanted| *wanted).await.is_ok() {
-            // The broker is asked only until it agrees, because a probe that it has blocked would stay connected.
-            let can_publish = report.borrow().can_publish;
-            let mut result = if can_publish { Ok(()) } else { Box::pin(self.check_broker()).await };
+            let Status { can_publish, has_handed_over, .. } = *report.borrow();
+            let mut result = self.check_broker(can_publish, has_handed_over).await;
             if result.is_ok() {
-                report.send_modify(|status| status.can_publish = true);
+                report.send_modify(|status| (status.can_publish, status.has_handed_over) = (true, false));
                 result = Box::pin(self.check_postgres()).await;
             }
             let obstacle = result.err();
@@ -114,19 +128,48 @@ impl Probe {
             }
             logged.clone_from(&obstacle);
             report.send_modify(|status| status.obstacle = obstacle);
-            sleep(if logged.is_some() { RETRY_AFTER } else { REPEAT_AFTER }).await;
+            if logged.is_some() {
+                sleep(RETRY_AFTER).await;
+            } else {
+                self.answer_requests(&wanted).await;
+            }
         }
     }
 
-    /// Checks the permission to publish. The publisher's own connection proves the login and the exchange.
-    async fn check_broker(&self) -> Result<(), Obstacle> {
-        for endpoint in self.broker.endpoints.iter().filter(|_| self.knows_exchange) {
-            match inspect(endpoint, &self.broker).await.map(|inspection| inspection.write) {
-                Ok(Some(WriteFound::Refused(reply))) => {
-                    return Err((NotReady::Broker, format!("failed to publish: {}", escape(&reply))));
-                }
-                Ok(_) => break,
-                Err(_) => {}
+    /// Checks the permission to publish. The publisher's own connection proves the login and the exchange, except after a
+    /// handover. The broker is asked only until it agrees, because a probe that it has blocked would stay connected.
+    async fn check_broker(&self, can_publish: bool, has_handed_over: bool) -> Result<(), Obstacle> {
+        if !has_handed_over && (can_publish || !self.broker.knows_exchange) {
+            return Ok(());
+        }
+        match self.broker.run().await {
+            Access::Denied(why) => Err((NotReady::Broker, why)),
+            Access::Failed(why) if has_handed_over => Err((NotReady::Broker, why)),
+            Access::Usable | Access::Blocked | Access::Failed(_) => Ok(()),
+        }
+    }
+
+    /// Answers the active relay's requests until the next probe is due.
+    async fn answer_requests(&self, wanted: &watch::Receiver<bool>) {
+        let end = Instant::now() + REPEAT_AFTER;
+        while Instant::now() < end && *wanted.borrow() {
+            if self.makes_offers
+                && let Err(error) = Box::pin(self.answer_request()).await
+            {
+                debug!("could not answer the active relay: {error}");
+            }
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    async fn answer_request(&self) -> Result<(), Error> {
+        let (admin, slot) = (Admin::connect(&self.server).await?, self.target.slot());
+        if is_requested(&admin, slot).await? {
+            match self.broker.run().await {
+                Access::Usable => offer(&admin, slot).await?,
+                // The broker needs some time to notice that a blocked probe has left.
+                Access::Blocked => sleep(REPEAT_AFTER).await,
+                Access::Denied(_) | Access::Failed(_) => {}
             }
         }
         Ok(())

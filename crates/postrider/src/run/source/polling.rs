@@ -58,6 +58,8 @@ enum State {
     Waiting(Instant, Option<Admin>),
     Connecting(BoxFuture<'static, Result<Attempt, Error>>),
     Active(Box<Active>),
+    /// Releasing the lease, and then waiting until the given time.
+    Releasing(BoxFuture<'static, Option<Lsn>>, Instant),
 }
 
 enum Attempt {
@@ -225,6 +227,11 @@ impl EventSource for Polling {
                 }
                 State::Connecting(attempt) => break attempt.await.map(|attempt| self.on_attempt(attempt)),
                 State::Active(active) => break active.next(accepting).await,
+                State::Releasing(release, until) => {
+                    // If this fails, the lease expires.
+                    release.await;
+                    self.state = State::Waiting(*until, None);
+                }
             }
         };
         result.unwrap_or_else(|error| {
@@ -255,6 +262,19 @@ impl EventSource for Polling {
 
     fn disconnect(&mut self, why: &str) -> NoSession {
         self.retry_later(NoSession::Outage(why.to_owned()), None)
+    }
+
+    fn stand_by(&mut self, pause: Duration) -> NoSession {
+        let until = Instant::now() + pause;
+        match std::mem::replace(&mut self.state, State::Waiting(until, None)) {
+            State::Active(active) => {
+                self.state = State::Releasing(Box::pin(active.stream.close(pause)), until);
+            }
+            State::Waiting(_, standby) => self.state = State::Waiting(until, standby),
+            State::Connecting(_) | State::Releasing(..) => {}
+        }
+        self.settings.health_state.set_source(health::Source::Polling(None));
+        NoSession::Leased
     }
 
     fn on_fenced(&mut self, error: Error) {

@@ -77,6 +77,8 @@ impl RecordedSource {
 }
 
 impl EventSource for RecordedSource {
+    const HANDS_OVER: bool = true;
+
     async fn next(&mut self, accepting: bool) -> SourceEvent {
         let event = current!(self.next(accepting).await);
         if matches!(event, SourceEvent::Connected(_)) {
@@ -132,6 +134,10 @@ impl EventSource for RecordedSource {
 
     fn disconnect(&mut self, why: &str) -> NoSession {
         current!(self.disconnect(why))
+    }
+
+    fn stand_by(&mut self, pause: Duration) -> NoSession {
+        current!(self.stand_by(pause))
     }
 
     fn on_fenced(&mut self, error: Error) {

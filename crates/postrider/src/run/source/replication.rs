@@ -343,6 +343,11 @@ impl EventSource for Replication {
         self.retry_later(NoSession::Outage(why.to_owned()))
     }
 
+    fn stand_by(&mut self, pause: Duration) -> NoSession {
+        self.end_session(State::Waiting(Instant::now() + pause));
+        NoSession::Standby { pid: None }
+    }
+
     /// The walsender has exited. Its last error is read before reconnecting, because a new session might only run
     /// into the same problem.
     fn on_fenced(&mut self, error: Error) {

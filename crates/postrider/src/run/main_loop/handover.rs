@@ -1,0 +1,182 @@
+//! Gives the slot or the lease to a standby if that standby can use the broker and this relay cannot.
+//!
+//! A lack of answers from the broker only starts the search for a successor. The decision takes three runs of the same
+//! [`BrokerProbe`]: a standby's succeeds, then this relay's fails, and then a standby's succeeds again. An outage that all
+//! relays share does not give that sequence, even when it begins or ends between two probes. [`super::takeover`] has the
+//! standby's part.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use postrider_postgres::internal::source::handover::{SIGNAL_DURATION, request};
+use postrider_postgres::{Admin, Error, Server};
+use postrider_rabbitmq::State;
+use postrider_relay::{Snapshot, WindowEnd};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::MainLoop;
+use super::broker_probe::{Access, BrokerProbe};
+use crate::config::{Config, ConfigError, build};
+use crate::run::source::EventSource;
+
+/// How long publishing must fail before the search begins. An ordinary reconnection takes less.
+const SEARCH_AFTER: Duration = Duration::from_secs(5);
+/// Failures count as one period if they are at most this far apart, as retries are with the default settings.
+const FORGET_AFTER: Duration = Duration::from_secs(15);
+/// The pause between two requests. It is shorter than an offer, so that none is missed.
+const REQUEST_PAUSE: Duration = Duration::from_millis(500);
+/// The pause after this relay's own probe has succeeded, or PostgreSQL has not answered.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// How long a relay leaves the slot to its successor before it competes again.
+const SUCCESSOR_TIME: Duration = Duration::from_secs(10);
+/// The pause between the attempts of a standby that cannot publish. The others try several times per second.
+const DEFERRING_PAUSE: Duration = Duration::from_secs(3);
+
+/// Watches the publishing of an active relay.
+pub(super) struct Handover {
+    search: Search,
+    failures: Failures,
+    running: Option<BoxFuture<'static, String>>,
+}
+
+/// The first and the latest time at which the relay has waited in vain since the broker last answered a whole window.
+#[derive(Default)]
+struct Failures(Option<(Instant, Instant)>);
+
+#[derive(Clone)]
+struct Search {
+    server: Server,
+    slot: String,
+    probe: BrokerProbe,
+}
+
+impl<S: EventSource> MainLoop<S> {
+    /// Starts or stops the search for a successor.
+    pub(super) fn update_handover(&mut self, now: Instant, snapshot: &Snapshot) {
+        // An alarm blocks every relay.
+        let is_blocked = matches!(self.broker, Some(State::Blocked { .. }));
+        if !S::HANDS_OVER || !self.session.is_open() || snapshot.draining || is_blocked {
+            return self.handover.reset();
+        }
+        if !self.has_broker() || snapshot.windows > 0 {
+            self.handover.failures.record(now);
+        }
+        let Handover { search, failures, running } = &mut self.handover;
+        if failures.persist(now) {
+            running.get_or_insert_with(|| Box::pin(search.clone().run()));
+        } else {
+            *running = None;
+        }
+    }
+
+    pub(super) fn hand_over(&mut self, why: &str) {
+        warn!("handing over to a standby that can use RabbitMQ, because this relay {why}");
+        self.takeover.on_handover(why);
+        let cause = self.source.stand_by(SUCCESSOR_TIME);
+        self.on_disconnected(cause);
+    }
+
+    /// Delays the next attempt of a standby that cannot publish, so that another one usually gets a free slot first.
+    pub(super) fn defer_to_other_standbys(&mut self) {
+        if self.is_standby()
+            && (matches!(self.broker, Some(State::Down(_))) || self.takeover.has_handed_over())
+        {
+            self.source.stand_by(DEFERRING_PAUSE);
+        }
+    }
+}
+
+impl Handover {
+    pub(super) fn new(config: &Config) -> Result<Self, ConfigError> {
+        let (server, probe) = (build::server(config)?, BrokerProbe::new(config)?);
+        let search = Search { server, slot: config.postgres.slot.clone(), probe };
+        Ok(Self { search, failures: Failures::default(), running: None })
+    }
+
+    /// Notes how a window has ended. A rejection by a full queue is an answer too.
+    pub(super) fn on_result(&mut self, end: &WindowEnd) {
+        if *end == WindowEnd::Complete {
+            self.reset();
+        } else {
+            self.failures.record(Instant::now());
+        }
+    }
+
+    pub(super) fn reset(&mut self) {
+        (self.failures, self.running) = (Failures::default(), None);
+    }
+
+    /// Waits until a standby should take over, and returns what this relay has failed to do. Cancel safe.
+    pub(super) async fn due(&mut self) -> String {
+        let Some(search) = &mut self.running else { return std::future::pending().await };
+        let why = search.await;
+        self.reset();
+        why
+    }
+}
+
+impl Failures {
+    fn record(&mut self, now: Instant) {
+        self.0 = Some((self.recent(now).map_or(now, |(first, _)| first), now));
+    }
+
+    fn persist(&self, now: Instant) -> bool {
+        self.recent(now).is_some_and(|(first, latest)| latest - first >= SEARCH_AFTER)
+    }
+
+    fn recent(&self, now: Instant) -> Option<(Instant, Instant)> {
+        self.0.filter(|(_, latest)| now - *latest <= FORGET_AFTER)
+    }
+}
+
+impl Search {
+    async fn run(self) -> String {
+        loop {
+            match Box::pin(self.compare_with_standby()).await {
+                Ok(Some(why)) => return why,
+                Ok(None) => {}
+                Err(error) => debug!("could not look for a standby: {error}"),
+            }
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Waits for a standby's offer. Returns this relay's failure if the standby does better.
+    async fn compare_with_standby(&self) -> Result<Option<String>, Error> {
+        let admin = Admin::connect(&self.server).await?;
+        while !request(&admin, &self.slot).await? {
+            sleep(REQUEST_PAUSE).await;
+        }
+        // The offer must have ended before the next request, so that the next one rests on a new probe.
+        let (access, ()) = tokio::join!(self.probe.run(), sleep(SIGNAL_DURATION));
+        let (Access::Denied(why) | Access::Failed(why)) = access else { return Ok(None) };
+        // A slow standby may answer the first request only after it has ended.
+        let is_confirmed = request(&admin, &self.slot).await? || request(&admin, &self.slot).await?;
+        Ok(is_confirmed.then_some(why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_continuing_failures_start_a_search() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (times, now, expected) in [
+            (&[0][..], 10, false),
+            (&[0, 4], 10, false),
+            (&[0, 4, 8], 10, true),
+            (&[0, 4, 8], 30, false),
+            (&[0, 30], 30, false),
+        ] {
+            let mut failures = Failures::default();
+            for &time in times {
+                failures.record(at(time));
+            }
+            assert_eq!(failures.persist(at(now)), expected, "failures at {times:?}, seen at {now}");
+        }
+    }
+}
