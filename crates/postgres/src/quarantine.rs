@@ -78,16 +78,6 @@ impl Quarantine {
         walsender_pid: Option<i32>,
     ) -> Result<Quarantine, Error> {
         let admin = Admin::connect(server).await?;
-        // These make the server notice a lost client and release its lock. Some platforms do not support
-        // them.
-        let settings = ["set client_connection_check_interval = '1s'", "set tcp_user_timeout = '10s'"];
-        for setting in settings {
-            if !admin.0.client.pooled
-                && let Err(e) = admin.batch("watch the connection", Operation::Relay, setting).await
-            {
-                tracing::debug!("failed to {e}");
-            }
-        }
         Ok(Quarantine {
             admin,
             slot: target.slot().to_owned(),

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_postgres::{Row, Statement};
 
@@ -16,6 +17,7 @@ use crate::connect::encoding::Encoding;
 use crate::connect::foreign_code::{ForeignError, SEARCH_PATH_FIX};
 use crate::connect::idle::IdleTimer;
 use crate::connect::server::Server;
+use crate::connect::server_timeouts::ServerTimeouts;
 use crate::connect::socket::Endpoint;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::timeline::Primary;
@@ -43,6 +45,9 @@ pub(crate) struct Session {
     pub(super) prepared: Mutex<HashMap<&'static str, (String, Statement)>>,
     pub(crate) checkpoints: Checkpoints,
     pub(super) idle: IdleTimer,
+    pub(crate) timeouts: ServerTimeouts,
+    /// The task of [`Admin::start_heartbeat`], if it is running.
+    pub(super) heartbeat: Mutex<JoinSet<()>>,
     /// The value of [`HAS_ACKNOWLEDGEMENTS`] at login or at the latest inspection.
     pub(crate) has_acknowledgements: AtomicBool,
     pub(super) driver: Driver,

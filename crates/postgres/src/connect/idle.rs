@@ -25,6 +25,11 @@ impl IdleTimer {
         Call { timer: self, idle_before }
     }
 
+    /// Whether no call is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.lock().0 == 0
+    }
+
     fn lock(&self) -> MutexGuard<'_, (usize, Instant)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

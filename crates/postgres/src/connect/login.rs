@@ -19,6 +19,7 @@ use super::driver::{Driver, send_cancel_request};
 use super::encoding::Encoding;
 use super::idle::IdleTimer;
 use super::server::{Host, Secrets, Server, Writable};
+use super::server_timeouts::ServerTimeouts;
 use super::session_settings;
 use super::socket::{Endpoint, SocketError};
 use super::sqlstate::{self, Operation, chain};
@@ -175,7 +176,8 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
            current_setting('server_encoding'), current_setting('wal_level') = 'logical'
              or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
                  and to_regproc('aurora_version') is null),
-           {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {}",
+           {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {} as timeouts, {}",
+        ServerTimeouts::inherited_sql(),
         if pooled { "null" } else { session_settings::AFTER_LOGIN }
     );
     let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
@@ -195,14 +197,14 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
     let version = u32::try_from(version).unwrap_or_default();
-    let mut begin = session_settings::begin_with_local_settings();
-    if server.on_slow_call.is_some() {
-        let watch = session_settings::watch_client(pooled);
-        // A server on Windows refuses the setting.
-        if client.batch_execute(&watch).await.is_ok() {
-            begin = format!("{begin}; {watch}");
-        }
+    let mut timeouts = ServerTimeouts::choose(row.get("timeouts"), server.on_slow_call.is_some())
+        .map_err(|e| LoginFailure::outage(&endpoint, e))?;
+    // Through a pooler, this only finds out whether the server accepts the settings.
+    if client.batch_execute(&timeouts.statements(pooled)).await.is_err() {
+        timeouts.omit_connection_check();
+        client.batch_execute(&timeouts.statements(pooled)).await.map_err(failed)?;
     }
+    let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
     let logical = row.get(5);
     // Without a slot, the timeline matters only for choosing between hosts.
@@ -219,6 +221,8 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         prepared: Mutex::default(),
         checkpoints: Checkpoints::default(),
         idle: IdleTimer::new(),
+        timeouts,
+        heartbeat: Mutex::default(),
         has_acknowledgements: AtomicBool::new(row.get("has_acknowledgements")),
         driver,
     };

@@ -30,7 +30,8 @@ impl ReplicationConnection {
         let secrets = server.secrets(endpoint).await.map_err(WireError::connection)?;
         let (mut socket, hash) =
             endpoint.open(server.keepalive, secrets.tls.as_ref()).await.map_err(WireError::connection)?;
-        let options = server.options_with(&session_settings::for_replication(admin.0.version));
+        let pinned = session_settings::for_replication(admin.0.version);
+        let options = server.options_with(&format!("{pinned} {}", admin.0.timeouts.for_replication()));
         let parameters = [
             ("user", server.user.as_str()),
             ("database", &server.database),

@@ -1,5 +1,6 @@
 //! The settings that Postrider's sessions override, whatever the server, database, role or URL specifies,
-//! because they affect what is read, written or printed.
+//! because they affect what is read, written or printed. [`super::server_timeouts`] has the settings that end
+//! the session of a lost client.
 //!
 //! A test checks that every user-settable entry of `pg_settings` is either pinned here or listed in [`LEFT`].
 
@@ -9,7 +10,7 @@ use crate::connect::server::Writable;
 type Pin = (&'static str, &'static str, &'static str);
 
 /// Pinned in every session. `client_encoding` is a startup parameter of its own.
-const EVERYWHERE: [Pin; 17] = [
+const EVERYWHERE: [Pin; 16] = [
     ("DateStyle", "ISO", "how dates are printed"),
     ("IntervalStyle", "postgres", "how intervals are printed"),
     // GMT has the same offset as UTC, and is the only name that PostgreSQL knows without the time zone files.
@@ -25,7 +26,6 @@ const EVERYWHERE: [Pin; 17] = [
     ("client_min_messages", "warning", "debug messages could contain payloads"),
     ("statement_timeout", "0", "the client applies its own timeouts"),
     ("idle_session_timeout", "0", "sessions can be idle for a long time"),
-    ("idle_in_transaction_session_timeout", "0", "transactions that hold a lock set their own timeout"),
     (
         "default_transaction_isolation",
         "read committed",
@@ -80,7 +80,7 @@ pub const LEFT: [(&str, &str); 44] = [
     ("Developer Options", "for people who debug the server"),
     ("Customized Options", "belongs to an extension"),
     ("Lock Management", "how soon a deadlock is found"),
-    ("Connections and Authentication", "how soon a dead peer is noticed, and how new passwords are kept"),
+    ("Connections and Authentication", "only the detection of a lost client gets stricter defaults"),
     ("client_encoding", "both clients ask for UTF8 at their login, which wins"),
     ("lc_messages", "errors are classified by SQLSTATE"),
     ("lc_time", "no name of a month or day is printed"),
@@ -107,7 +107,7 @@ pub const LEFT: [(&str, &str); 44] = [
     ("escape_string_warning", "only a warning"),
     ("lo_compat_privileges", "no large object is used"),
     ("synchronize_seqscans", "queries that need an order use ORDER BY"),
-    ("Replication", "the relay adapts its status interval to wal_sender_timeout"),
+    ("Replication", "only wal_sender_timeout gets a stricter default"),
     ("Write-Ahead Log", "only synchronous_commit = off is overridden"),
     ("transaction_isolation", "each transaction begins with its default"),
     ("transaction_deferrable", "each transaction begins with its default"),
@@ -118,7 +118,7 @@ pub const LEFT: [(&str, &str); 44] = [
 /// The names of all settings that are pinned on any server version.
 pub fn pinned() -> impl Iterator<Item = &'static str> {
     let always = EVERYWHERE.iter().chain(&STATEMENTS).chain([&WRITES]).map(|(name, ..)| *name);
-    always.chain([STREAMED.0, "synchronous_commit"])
+    always.chain([STREAMED.0, "synchronous_commit", "idle_in_transaction_session_timeout"])
 }
 
 /// The startup options of an SQL session.
@@ -137,16 +137,6 @@ pub(crate) fn begin_with_local_settings() -> String {
         "begin isolation level read committed read write; {}; select {after_login}",
         settings.collect::<Vec<_>>().join("; ")
     )
-}
-
-/// A statement that makes the server abort a later statement whose client has gone, however that client has ended.
-pub(crate) fn watch_client(is_local: bool) -> String {
-    let (name, value) = ("client_connection_check_interval", "100ms");
-    if is_local {
-        format!("select set_config('{name}', '{value}', true)")
-    } else {
-        format!("set {name} = '{value}'")
-    }
 }
 
 /// The startup options of a replication session on this major version.

@@ -30,7 +30,9 @@ pub(super) struct ServerFacts {
     pub(super) sees_transactions: bool,
     pub(super) max_slot_wal_keep_mb: i64,
     pub(super) max_wal_senders: i64,
+    /// The configured value, which the relay may replace for its own session.
     wal_sender_timeout_ms: i64,
+    relay_sender_timeout: String,
     pub(super) synchronous_standby_names: String,
     pub(super) synchronized_standby_slots: Option<String>,
     idle_slot_timeout: Option<String>,
@@ -154,7 +156,8 @@ select jsonb_build_object(
   'sees_transactions', pg_has_role('pg_read_all_stats', 'usage'),
   'max_slot_wal_keep_mb', (select setting::bigint from pg_settings where name = 'max_slot_wal_keep_size'),
   'max_wal_senders', current_setting('max_wal_senders')::bigint,
-  'wal_sender_timeout_ms', (select setting::bigint from pg_settings where name = 'wal_sender_timeout'),
+  'wal_sender_timeout_ms', (select reset_val::bigint from pg_settings where name = 'wal_sender_timeout'),
+  'relay_sender_timeout', current_setting('wal_sender_timeout'),
   'synchronous_standby_names', current_setting('synchronous_standby_names'),
   'synchronized_standby_slots', current_setting('synchronized_standby_slots', true),
   'idle_slot_timeout', current_setting('idle_replication_slot_timeout', true),
@@ -273,11 +276,16 @@ impl ServerFacts {
 
     fn sender_timeout(&self) -> Option<Finding> {
         let (what, why) = match self.wal_sender_timeout_ms {
-            0 => (
+            0 if self.relay_sender_timeout != "0" => (
                 "wal_sender_timeout is off".to_owned(),
-                "if a relay's host is lost, no standby can take over its slot until the TCP connection \
-                 times out",
+                "this relay sets its own, but a relay before 0.8.0 or another client keeps its slot after its host is \
+                 lost, until the TCP connection times out",
             ),
+            0 => {
+                let why = "if a relay's host is lost, no standby can take over its slot until the TCP connection \
+                    times out; remove the setting from the role or from the options in postgres.url";
+                return Some(Finding::warning(FindingCode::SenderTimeout, "wal_sender_timeout is off", why));
+            }
             short @ 1..2000 => (
                 format!("wal_sender_timeout is {short} ms"),
                 "a brief pause of the relay's host ends its replication session",

@@ -209,6 +209,9 @@ impl ReplayPlan {
         let declared =
             holder.with_timeout(WHAT, Operation::Operate, SCAN_TIMEOUT, client.batch_execute(&statements));
         declared.await.map_err(|error| with_select_grants(admin, error, &outboxes))?;
+        if client.pooled {
+            holder.start_heartbeat();
+        }
         let first = holder.query(WHAT, Operation::Operate, "fetch from replay_plan", &[]).await?.pop();
         let len =
             first.as_ref().map_or(0, |row| usize::try_from(row.get::<_, i64>("rows")).unwrap_or_default());

@@ -21,11 +21,10 @@ use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
 /// Writers queue behind a lock request. The timeout is also below the default `deadlock_timeout`, so that a deadlock
-/// normally cancels this transaction and not the application's. The other settings release the locks if this
-/// process freezes or dies; some platforms do not support the last.
+/// normally cancels this transaction and not the application's. The idle timeout is shorter than usual, because
+/// the application's writes wait if this process freezes or dies.
 const LOCK_SETTINGS: &str =
-    "set local lock_timeout = '700ms'; set local idle_in_transaction_session_timeout = '10s';
-     do $$ begin set local client_connection_check_interval = '1s'; exception when others then null; end $$";
+    "set local lock_timeout = '700ms'; set local idle_in_transaction_session_timeout = '10s'";
 const LOCK_ATTEMPTS: u32 = 5;
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
 

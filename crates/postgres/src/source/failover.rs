@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::connect::admin::Admin;
 use crate::connect::replication::ReplicationConnection;
+use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
 use crate::error::{Error, Reason};
@@ -249,18 +250,19 @@ const RECOVERY_LOCK: &str = "hashtextextended('postrider recover ' || $1, 0)";
 /// Takes the recovery lock for `slot`, or fails with [`Error::Standby`]. It is released by [`unlock_recovery()`] or when
 /// the connection closes.
 pub async fn lock_recovery(admin: &Admin, slot: &str) -> Result<(), Error> {
-    // The keepalives free the lock within a minute if this host disappears.
-    let statement = format!(
-        "select set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false)
-         where pg_try_advisory_lock({RECOVERY_LOCK})"
-    );
-    let locked = admin.execute("take the recovery lock", Operation::Relay, &statement, slot).await? > 0;
-    if locked { Ok(()) } else { Err(Error::Standby { pid: None }) }
+    let statement = format!("select {LIMIT_IDLE_SESSION} where pg_try_advisory_lock({RECOVERY_LOCK})");
+    if admin.execute("take the recovery lock", Operation::Relay, &statement, slot).await? == 0 {
+        return Err(Error::Standby { pid: None });
+    }
+    admin.start_heartbeat();
+    Ok(())
 }
 
 /// Releases the lock taken by [`lock_recovery()`].
 pub async fn unlock_recovery(admin: &Admin, slot: &str) -> Result<(), Error> {
-    let statement = format!("select pg_advisory_unlock({RECOVERY_LOCK})");
+    admin.stop_heartbeat();
+    let statement =
+        format!("select pg_advisory_unlock({RECOVERY_LOCK}), set_config('idle_session_timeout', '0', false)");
     admin.execute("release the recovery lock", Operation::Relay, &statement, slot).await.map(drop)
 }
 

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use futures_util::TryStreamExt;
 use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
+use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
-use crate::connect::sqlstate::{self, Operation};
+use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
 use crate::source::backfill::frames;
@@ -24,6 +24,11 @@ use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.
 const PAGE_ROWS: u64 = 200;
+/// A page of large rows is read in parts of about this size. Each part is held in memory, so that the server never waits
+/// for a relay whose buffer is full.
+const PART_BYTES: i64 = 1024 * 1024;
+/// Long enough to read a row of the largest size.
+const READ_TIMEOUT: Duration = Duration::from_secs(600);
 /// The channel capacity. It is small because a frame can be large.
 const BUFFER_FRAMES: usize = 16;
 /// How often progress is stored.
@@ -185,16 +190,35 @@ impl Reader {
         let (from, to) = ((page - 1) * PAGE_ROWS, page * PAGE_ROWS);
         self.send(Frame::Begin { commit_lsn: self.lsn, committed_us }).await?;
         self.send(Frame::Skip(u32::try_from(from).unwrap_or(u32::MAX))).await?;
-        let (from, to, is_first) = (from.cast_signed(), to.cast_signed(), page == *self.pages.start());
+        let (mut from, to) = (from.cast_signed(), to.cast_signed());
+        let mut is_first = page == *self.pages.start();
+        for end in self.ends_of_parts(from, to).await? {
+            self.send_part(from, end, is_first).await?;
+            (from, is_first) = (end, false);
+        }
+        self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await
+    }
+
+    /// Divides the rows after `from` and up to `to` into parts, and returns the last number of each.
+    async fn ends_of_parts(&self, from: i64, to: i64) -> Result<Vec<i64>, Error> {
+        let parameters: [Parameter<'_>; 3] =
+            [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8)];
+        let (mut ends, mut bytes) = (Vec::new(), 0);
+        for row in self.query(include_str!("row_sizes.sql"), &parameters).await? {
+            bytes += row.get::<_, i64>("bytes");
+            if bytes >= PART_BYTES {
+                ends.push(row.get("number"));
+                bytes = 0;
+            }
+        }
+        ends.push(to);
+        Ok(ends)
+    }
+
+    async fn send_part(&self, from: i64, to: i64, is_first: bool) -> Result<(), Error> {
         let parameters: [Parameter<'_>; 4] =
             [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8), (&is_first, Type::BOOL)];
-        let failed = |e: tokio_postgres::Error| {
-            sqlstate::sql("read the backfill rows", Operation::Relay, &e, &self.admin.0.server)
-        };
-        let rows = self.admin.0.client.raw.query_typed_raw(include_str!("page.sql"), parameters);
-        let mut rows = std::pin::pin!(rows.await.map_err(failed)?);
-        // No timeout is needed: the periodic slot check detects an unresponsive server and aborts this task.
-        while let Some(row) = rows.try_next().await.map_err(failed)? {
+        for row in self.query(include_str!("page.sql"), &parameters).await? {
             let (outbox, types): (u32, Option<Vec<u32>>) = (row.get("outbox"), row.get("types"));
             let frame = match types {
                 Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>("cells"), &types),
@@ -202,7 +226,13 @@ impl Reader {
             };
             self.send(frame).await?;
         }
-        self.send(Frame::Commit { commit_lsn: self.lsn, end_lsn: Lsn(page) }).await
+        Ok(())
+    }
+
+    async fn query(&self, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+        self.admin
+            .query_within("read the backfill rows", Operation::Relay, READ_TIMEOUT, statement, parameters)
+            .await
     }
 
     async fn send(&self, frame: Frame) -> Result<(), Error> {

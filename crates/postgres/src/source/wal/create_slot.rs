@@ -37,9 +37,6 @@ pub(crate) async fn create_slot(
     let creator = admin.second_connection().await?;
     let pid = backend_pid(&creator).await?;
     creator.batch(WHAT, Operation::Replicate, "set lock_timeout = 0").await?;
-    // Makes the server abandon the attempt if this process dies. Some platforms do not support the
-    // setting.
-    let _ = creator.batch("", Operation::Replicate, "set client_connection_check_interval = '1s'").await;
     let statement = create_slot_sql(admin, target, options);
     let creation = creator.0.client.batch_execute(&statement);
     let creation = creator.with_timeout(WHAT, Operation::Replicate, options.wait + QUERY_TIMEOUT, creation);
@@ -68,7 +65,10 @@ pub(crate) async fn create_slot_exporting(
     };
     let slot = double_quoted(target.slot());
     let statement = format!("CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput {how}");
+    // A replication command does not start the server's connection checks, but the SELECT does.
+    let timeouts = format!("{}; select", admin.0.timeouts.statements(false));
     let creation = async {
+        connection.query(&timeouts).await.map_err(failed)?;
         let rows = connection.query(&statement).await.map_err(failed)?;
         // The columns are slot name, position, snapshot name and plugin.
         let snapshot = rows.first().and_then(|row| row.get(2)?.as_deref());

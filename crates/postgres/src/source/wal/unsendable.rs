@@ -12,6 +12,7 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 
 use crate::connect::admin::Admin;
+use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
@@ -46,11 +47,10 @@ pub struct UnsendableLock {
 pub async fn lock_slot(admin: &Admin, slot: &str, past: Option<Lsn>, is_settled: bool) -> Result<(), Error> {
     let past = past.map_or("?".to_owned(), |past| past.to_string());
     let state = if is_settled { SETTLED } else { SETTLING };
-    // The idle timeout releases the lock of a frozen or lost relay. A live one runs a check at least once
-    // per minute.
+    admin.start_heartbeat();
     let statement = format!(
         "select case when pg_try_advisory_lock({KEY}, hashtext($1)) then
-           set_config('application_name', '{state} {past}', false) || set_config('idle_session_timeout', '2min', false) end"
+           set_config('application_name', '{state} {past}', false) || {LIMIT_IDLE_SESSION} end"
     );
     let rows = admin.query("lock the blocked slot", Operation::Replicate, &statement, &[slot]).await?;
     match rows.first().and_then(|row| row.get::<_, Option<&str>>(0)) {

@@ -1,0 +1,132 @@
+//! The timeouts after which the server ends the session of a client that has vanished, and releases its locks.
+//!
+//! A host that loses power closes no connection. Which setting ends its session depends on what the session is doing:
+//!
+//! | The session | Setting |
+//! | --- | --- |
+//! | is idle in a transaction | `idle_in_transaction_session_timeout` |
+//! | is idle with a session lock | `idle_session_timeout`; see [`LIMIT_IDLE_SESSION`] |
+//! | runs a statement, or has received a part of one | `tcp_keepalives_*` and `client_connection_check_interval` |
+//! | sends a result | `tcp_user_timeout` |
+//! | streams the slot | `wal_sender_timeout` |
+//!
+//! Two rules follow for the rest of the crate. Code that waits with a session lock or in a transaction must start the
+//! [heartbeat](super::heartbeat). Code must also read a result without pausing, because `tcp_user_timeout` ends a connection
+//! whose receive buffer stays full. The slot's stream does pause, so it never gets that setting.
+
+use std::collections::HashMap;
+
+use serde::Deserialize;
+
+const IDLE_IN_TRANSACTION: &str = "idle_in_transaction_session_timeout";
+const WAL_SENDER: &str = "wal_sender_timeout";
+/// A server on Windows refuses this setting.
+const CONNECTION_CHECK: &str = "client_connection_check_interval";
+
+/// Long enough for several TCP retransmissions, and short enough for a takeover within 20 seconds.
+const TIMEOUT_MS: u32 = 15_000;
+/// A shorter idle timeout could expire between two heartbeats, or between two statements on a busy host.
+const IDLE_MIN_MS: u32 = 5_000;
+/// A command checks its connection more often than a relay, so that Ctrl-C stops its statement at once.
+const COMMAND_CHECK_MS: u32 = 100;
+
+/// The settings and their values, in the units of `pg_settings`. The keepalives add up to [`TIMEOUT_MS`].
+const DEFAULTS: [(&str, u32); 7] = [
+    (IDLE_IN_TRANSACTION, TIMEOUT_MS),
+    (WAL_SENDER, TIMEOUT_MS),
+    ("tcp_user_timeout", TIMEOUT_MS),
+    ("tcp_keepalives_idle", 5),
+    ("tcp_keepalives_interval", 2),
+    ("tcp_keepalives_count", 5),
+    (CONNECTION_CHECK, 1_000),
+];
+
+/// An SQL expression that applies the idle timeout outside transactions too. Evaluate it in the statement that takes a
+/// session lock.
+pub(crate) const LIMIT_IDLE_SESSION: &str =
+    "set_config('idle_session_timeout', current_setting('idle_in_transaction_session_timeout'), false)";
+
+/// The value with which a setting began the session.
+#[derive(Clone, Copy, Default, Deserialize)]
+struct Inherited {
+    value: u32,
+    /// The value comes from the connection string or the role, and not from the server or the database.
+    is_explicit: bool,
+}
+
+/// The values for one session.
+pub(crate) struct ServerTimeouts(Vec<(&'static str, u32)>);
+
+impl ServerTimeouts {
+    /// An SQL expression whose result [`Self::choose`] takes.
+    pub(super) fn inherited_sql() -> String {
+        format!(
+            "(select pg_catalog.json_object_agg(name, pg_catalog.json_build_object('value', reset_val::integer,
+                'is_explicit', source in ('client', 'user', 'database user')))::text
+              from pg_catalog.pg_settings where name in ('{}'))",
+            DEFAULTS.map(|(name, _)| name).join("', '")
+        )
+    }
+
+    /// Chooses the values. An inherited one is kept if it is explicit, or stricter than the default.
+    pub(super) fn choose(inherited: &str, is_command: bool) -> serde_json::Result<Self> {
+        let inherited: HashMap<&str, Inherited> = serde_json::from_str(inherited)?;
+        let values = DEFAULTS.map(|(name, default)| {
+            let Inherited { value, is_explicit } = inherited.get(name).copied().unwrap_or_default();
+            let chosen = match name {
+                CONNECTION_CHECK if is_command => COMMAND_CHECK_MS,
+                // The server's value is meant for the application's transactions.
+                IDLE_IN_TRANSACTION if !is_explicit => default,
+                IDLE_IN_TRANSACTION if value > 0 => value.max(IDLE_MIN_MS),
+                _ if is_explicit || (1..default).contains(&value) => value,
+                _ => default,
+            };
+            (name, chosen)
+        });
+        Ok(Self(values.into()))
+    }
+
+    /// Leaves out the setting that some platforms do not support.
+    pub(super) fn omit_connection_check(&mut self) {
+        self.0.retain(|(name, _)| *name != CONNECTION_CHECK);
+    }
+
+    /// Statements that apply the values to the session or, if `is_local` is true, to the transaction.
+    pub(crate) fn statements(&self, is_local: bool) -> String {
+        let set = if is_local { "set local" } else { "set" };
+        let statements: Vec<_> =
+            self.0.iter().map(|(name, value)| format!("{set} {name} = {value}")).collect();
+        statements.join("; ")
+    }
+
+    /// The startup options of a replication session.
+    pub(super) fn for_replication(&self) -> String {
+        let settings = self.0.iter().filter(|(name, _)| [WAL_SENDER, IDLE_IN_TRANSACTION].contains(name));
+        settings.map(|(name, value)| format!("-c {name}={value}")).collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_explicit_value_wins_over_the_default() {
+        for (name, value, is_explicit, expected) in [
+            (WAL_SENDER, 600_000, false, 15_000),
+            (WAL_SENDER, 0, false, 15_000),
+            (WAL_SENDER, 3_000, false, 3_000),
+            (WAL_SENDER, 600_000, true, 600_000),
+            (WAL_SENDER, 0, true, 0),
+            (IDLE_IN_TRANSACTION, 1, false, 15_000),
+            (IDLE_IN_TRANSACTION, 1, true, 5_000),
+            (IDLE_IN_TRANSACTION, 90_000, true, 90_000),
+            (IDLE_IN_TRANSACTION, 0, true, 0),
+        ] {
+            let inherited =
+                serde_json::json!({name: {"value": value, "is_explicit": is_explicit}}).to_string();
+            let chosen = ServerTimeouts::choose(&inherited, false).expect("valid JSON");
+            assert!(chosen.0.contains(&(name, expected)), "{inherited}: {:?}", chosen.0);
+        }
+    }
+}
