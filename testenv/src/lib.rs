@@ -9,6 +9,7 @@
 //! | [`process`] | Child processes, temporary directories and ports |
 //! | [`servers`] | Starts, stops and breaks PostgreSQL and RabbitMQ |
 //! | [`mod@link`] | A TCP proxy that injects network faults |
+//! | [`network`] | Hosts in network namespaces, which can lose their power or a path |
 //! | [`relay`] | Runs the `postrider` binary |
 //! | [`writer`], [`consumer`] | Write events and record their deliveries |
 //! | [`oracle`] | Compares the deliveries with the committed events |
@@ -24,6 +25,7 @@ pub mod logins;
 pub mod maintenance;
 #[cfg(feature = "model")]
 pub mod model;
+pub mod network;
 pub mod oracle;
 pub mod process;
 pub mod relay;

@@ -9,6 +9,9 @@ use crate::binaries;
 
 const MARKER: &str = "this machine lacks ";
 
+/// What a test of several hosts may lack. No installation provides it, so such a test counts as not run in every tier.
+pub const NAMESPACES: &str = "the right to create network namespaces";
+
 /// The error of a test that needs `what`, which must fit on one line.
 pub fn error(what: &str) -> Error {
     anyhow!("{MARKER}{what}")

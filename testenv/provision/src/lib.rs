@@ -44,7 +44,7 @@ pub const EXPORTER: &str = "prometheus-postgres-exporter";
 const POSTGRES_PACKAGE: &str = "postgresql";
 const RABBITMQ_PACKAGE: &str = "rabbitmq-server";
 /// The tools that the second test tier needs. [`languages`] has its own list for Python and Node.js.
-const SECOND_TIER: [Tool; 5] = [Tool::VENV, Tool::JDK, Tool::MAVEN, Tool::RUBY, Tool::PGPOOL];
+const SECOND_TIER: [Tool; 6] = [Tool::VENV, Tool::JDK, Tool::MAVEN, Tool::RUBY, Tool::PGPOOL, Tool::NETWORK];
 
 /// Where servers come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,6 +23,12 @@ impl Tool {
         Self { name: "a JDK", check: "command -v javac", packages: &["default-jdk-headless"] };
     /// Maven.
     pub const MAVEN: Self = Self { name: "Maven", check: "command -v mvn", packages: &["maven"] };
+    /// The programs that configure network namespaces.
+    pub const NETWORK: Self = Self {
+        name: "ip and nft",
+        check: "PATH=$PATH:/usr/sbin:/sbin; command -v ip && command -v nft",
+        packages: &["iproute2", "nftables"],
+    };
     /// npm and Node.js.
     pub const NPM: Self = Self { name: "npm", check: "command -v npm", packages: &["nodejs", "npm"] };
     /// patchelf, which makes unpacked programs run in their directory.

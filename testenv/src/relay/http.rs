@@ -23,10 +23,11 @@ pub struct Response {
     pub body: String,
 }
 
-/// Extracts an address such as `127.0.0.1:9465` from a log line that mentions HTTP.
+/// Extracts an address such as `127.0.0.1:9465` from a log line that mentions HTTP. It can also be that of a test host.
 pub(super) fn address(line: &str) -> Option<&str> {
-    let at = line.find("127.0.0.1:").filter(|_| line.to_lowercase().contains("http"))?;
-    let port = at + "127.0.0.1:".len();
+    let at = line.find("127.0.0.1:").or_else(|| line.find("192.0.2."));
+    let at = at.filter(|_| line.to_lowercase().contains("http"))?;
+    let port = at + line[at..].find(':')? + 1;
     let digits = line[port..].bytes().take_while(u8::is_ascii_digit).count();
     (digits > 0 && &line[port..port + digits] != "0").then(|| &line[at..port + digits])
 }

@@ -69,6 +69,13 @@ impl Program {
         self
     }
 
+    /// Runs the binary through the program and the arguments of `launcher`, which must replace itself with it.
+    pub(crate) fn launched_by(mut self, launcher: &Command) -> Self {
+        let binary = std::mem::replace(&mut self.path, launcher.get_program().into());
+        self.arguments.splice(..0, launcher.get_args().map(OsString::from).chain([binary.into()]));
+        self
+    }
+
     /// Starts `postrider run` without waiting for it to become ready.
     pub fn run(&self) -> Result<Relay> {
         self.start(&["run"])

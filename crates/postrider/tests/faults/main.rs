@@ -6,6 +6,7 @@
 //! Duplicates fail a test unless it has published a *mark*: a message that records the slot's position at the
 //! time of a fault. Events above that position may arrive again after the mark.
 
+mod hosts;
 mod postgres;
 mod quarantine;
 mod rabbitmq;

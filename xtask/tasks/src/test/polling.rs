@@ -30,6 +30,8 @@ const SHARED: &[&str] = &[
 
 /// Tests of slots, publications, walsenders and logical messages.
 const WAL_ONLY: &[&str] = &[
+    // These tests choose their sources themselves.
+    "faults hosts::",
     "faults postgres::idle_slot::",
     "faults postgres::outages::survives_walsender_termination",
     "faults postgres::publication_changes::",

@@ -50,7 +50,8 @@ impl Report {
     }
 
     pub(super) fn fail(&self, name: &str, output: &str) {
-        if let Some(lacking) = lack::find(output).filter(|_| self.is_lenient) {
+        if let Some(lacking) = lack::find(output).filter(|what| self.is_lenient || *what == lack::NAMESPACES)
+        {
             println!("not run      {name}");
             *self.lock().not_run.entry(lacking.to_owned()).or_default() += 1;
             return;
