@@ -33,7 +33,8 @@ jobs:
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
       image: rust:1.95-bookworm
-      options: --init --shm-size=1g
+      # The tests of lost hosts create network namespaces, which Docker forbids by default.
+      options: --init --shm-size=1g ${{ matrix.command == 'test --weekly' && '--privileged' || '' }}
     env:
       CARGO_INCREMENTAL: "0"
     steps:

@@ -51,8 +51,14 @@ impl Program {
     /// Sets a configuration key, such as `postgres.url`, through the environment.
     #[must_use]
     pub fn set(self, key: &str, value: impl Into<OsString>) -> Self {
-        let name = format!("{PREFIX}{}", key.replace('.', "_").to_uppercase());
-        self.env(&name, value)
+        self.env(&variable(key), value)
+    }
+
+    /// Removes a key that [`Self::set`] has set.
+    #[must_use]
+    pub fn unset(mut self, key: &str) -> Self {
+        self.environment.remove(&variable(key));
+        self
     }
 
     /// Sets an environment variable by its full name.
@@ -134,6 +140,11 @@ impl Program {
         }
         command
     }
+}
+
+/// The environment variable for a configuration key.
+fn variable(key: &str) -> String {
+    format!("{PREFIX}{}", key.replace('.', "_").to_uppercase())
 }
 
 impl std::fmt::Display for Output {

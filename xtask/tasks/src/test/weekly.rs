@@ -74,6 +74,12 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::negotiated_limits::extended::relay_uses_fewer",
     // This test shuts PostgreSQL down while the relay's buffer is full. CI tests the same case with a proxy between them.
     "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",
+    // These tests wait for the default timeouts on hosts that fail or are slow. CI takes the power from one relay and the broker
+    // from another, with the WAL source.
+    "postrider/faults hosts::doctor::",
+    "postrider/faults hosts::healthy::",
+    "postrider/faults hosts::locks::",
+    "postrider/faults hosts::takeover::extended::every_",
     // This test takes the majority away from a RabbitMQ cluster. CI runs relays against a cluster that loses one node.
     "postrider/faults rabbitmq::quorum_loss::",
     // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.

@@ -51,7 +51,7 @@ findings! {
     "`postgres.url` or `rabbitmq.url` is missing or invalid, or `http.token_file` cannot be read."
     "Correct the setting that the message names."
 2 PostgresUnreachable "postgres_unreachable" "error"
-    "PostgreSQL is unreachable, starting up, out of connections, or a standby."
+    "PostgreSQL is unreachable, starting up, out of connections, or a standby. As a warning: only one address of its name is down."
     "Start the server, or correct the host in `postgres.url`."
 3 Pooler "pooler" "error" [FindingCode::Stop(Reason::Pooler)]
     "The URL points to a pooler such as PgBouncer or Pgpool-II, which cannot stream a slot."
@@ -225,7 +225,7 @@ findings! {
     "Several outbox tables have independent numeric ids, so different events get the same `message_id`."
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
 60 BrokerUnreachable "broker_unreachable" "error"
-    "The broker is unreachable or closes the connection."
+    "The broker is unreachable or closes the connection. As a warning: another endpoint or address works."
     "Start the broker, or correct the host in `rabbitmq.url`."
 61 BrokerTls "broker_tls" "error"
     "The TLS handshake failed, or a certificate or key file cannot be read."

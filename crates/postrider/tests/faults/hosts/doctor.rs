@@ -26,7 +26,7 @@ async fn endpoints(site: &mut Site) -> Result<()> {
     site.hosts[0].cut_path(1)?;
     site.hosts[0].cut_path(2)?;
     let urls = [1, 2, site.broker_port, 3].map(|port| format!("amqp://guest:guest@{SERVERS}:{port}"));
-    site.set("rabbitmq.url", "");
+    site.program = site.program.clone().unset("rabbitmq.url");
     site.set("rabbitmq.urls", &urls.join(","));
     site.set("postgres.url", &Host::url(&site.env.relay_url()).replace('@', &format!("@{SERVERS}:3,")));
     site.start_relay()?;
