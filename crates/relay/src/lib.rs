@@ -15,7 +15,7 @@
 //! | `mapping` | Builds a message from a row. |
 //! | `outbox` | Reads the columns of outbox rows and operator requests. |
 //! | `message` | Defines the AMQP message, its headers and its limits. |
-//! | `pgoutput` | Defines WAL positions and decodes the replication stream. |
+//! | `pgoutput` | Defines WAL positions, decodes the replication stream, and assembles streamed transactions. |
 //!
 //! `compat` converts the interfaces of earlier versions to the current ones. No other module uses it.
 //! `shell` builds the commands that the other crates suggest in their messages.
@@ -59,6 +59,7 @@ pub mod internal {
     pub use crate::context::{EventSummary, SentRow, StuckEvent, TracedEvent};
     pub use crate::mapping::{EventRow, Item, ReplayOrigin};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
+    pub use crate::pgoutput::{AssembleError, Assembler, Committed, EventTables, Question};
     pub use crate::quarantine::waiting::WaitingStats;
     pub use crate::shell::{Quotes, ShellCommand, is_hidden};
 }

@@ -1,9 +1,11 @@
 //! The logical replication stream: its positions, its frames and the pgoutput messages inside them.
 
+mod assemble;
 mod decode;
 mod frame;
 mod lsn;
 
+pub use assemble::{AssembleError, Assembler, Committed, EventTables, Question};
 pub use decode::DecodeError;
 pub(crate) use decode::{Decoded, RelationMessage, Value, decode};
 pub use frame::Frame;

@@ -87,7 +87,7 @@ pub struct DecodeError {
 
 /// Decodes one message. Trailing bytes are an error.
 pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
-    let mut reader = Reader { frame, at: 0 };
+    let mut reader = Reader::new(frame);
     let decoded = match reader.u8("message type")? {
         b'B' => {
             let commit_lsn = reader.lsn("commit LSN")?;
@@ -198,27 +198,36 @@ fn truncate<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
 const POSTGRES_EPOCH_US: i64 = 946_684_800_000_000;
 
 /// Reads a frame from front to back.
-struct Reader<'a> {
+pub(super) struct Reader<'a> {
     frame: &'a [u8],
     at: usize,
 }
 
 impl<'a> Reader<'a> {
-    fn bytes(&mut self, count: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
-        let rest = self.frame.get(self.at..).unwrap_or_default();
+    pub(super) fn new(frame: &'a [u8]) -> Self {
+        Self { frame, at: 0 }
+    }
+
+    /// The bytes that have not been read.
+    pub(super) fn rest(&self) -> &'a [u8] {
+        self.frame.get(self.at..).unwrap_or_default()
+    }
+
+    pub(super) fn bytes(&mut self, count: usize, what: &'static str) -> Result<&'a [u8], DecodeError> {
+        let rest = self.rest();
         let bytes = rest.get(..count).ok_or_else(|| self.expected(what))?;
         self.at += count;
         Ok(bytes)
     }
 
     fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
-        let rest = self.frame.get(self.at..).unwrap_or_default();
+        let rest = self.rest();
         let array = rest.first_chunk().ok_or_else(|| self.expected(what))?;
         self.at += N;
         Ok(*array)
     }
 
-    fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
+    pub(super) fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         self.array(what).map(u8::from_be_bytes)
     }
 
@@ -226,7 +235,7 @@ impl<'a> Reader<'a> {
         self.array(what).map(u16::from_be_bytes)
     }
 
-    fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
+    pub(super) fn u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
         self.array(what).map(u32::from_be_bytes)
     }
 
@@ -248,7 +257,7 @@ impl<'a> Reader<'a> {
 
     /// A string that ends with a zero byte.
     fn name(&mut self, what: &'static str) -> Result<&'a [u8], DecodeError> {
-        let rest = self.frame.get(self.at..).unwrap_or_default();
+        let rest = self.rest();
         let length = rest.iter().position(|&b| b == 0).ok_or_else(|| self.expected(what))?;
         self.at += length + 1;
         Ok(&rest[..length])

@@ -1,4 +1,4 @@
-//! Feeds mutated PostgreSQL recordings to the decoder, the mapping and the whole state machine.
+//! Feeds mutated PostgreSQL recordings to the assembler, the decoder, the mapping and the whole state machine.
 //!
 //! Each seed produces one input. No input may cause a panic, an allocation sized by an untrusted length
 //! field, or a skipped outbox row. `FUZZ_SEED=n` replays one seed. `FUZZ_SECONDS=n` runs for that long,
@@ -7,6 +7,7 @@
 mod corpus;
 mod harness;
 mod mutation;
+mod streamed;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -45,6 +46,10 @@ fn corrupted_streams_cause_no_panic_and_lose_no_row() {
             for outcome in harness::run(&corpus, &input) {
                 *outcomes.entry(outcome).or_default() += 1;
             }
+            if seed % 4 == 0 {
+                let outcome = streamed::run(&corpus, &mut fastrand::Rng::with_seed(seed));
+                *outcomes.entry(outcome.to_owned()).or_default() += 1;
+            }
         };
         let result =
             std::panic::catch_unwind(AssertUnwindSafe(|| allocation_counter::measure(run).bytes_max));
@@ -58,6 +63,9 @@ fn corrupted_streams_cause_no_panic_and_lose_no_row() {
     println!("{executions} inputs from seed {first} on, {} distinct outcomes", outcomes.len());
     if only.is_none() {
         harness::assert_coverage(&outcomes);
+        for outcome in streamed::OUTCOMES {
+            assert!(outcomes.contains_key(outcome), "no input had the outcome {outcome:?}");
+        }
     }
 }
 

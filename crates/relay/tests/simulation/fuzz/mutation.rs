@@ -53,7 +53,7 @@ fn shuffle_transactions(messages: &mut Vec<Vec<u8>>, random: &mut fastrand::Rng)
 }
 
 /// Applies one random mutation to the stream.
-fn mutate_stream(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rng) {
+pub(crate) fn mutate_stream(messages: &mut Vec<Vec<u8>>, corpus: &Corpus, random: &mut fastrand::Rng) {
     if messages.is_empty() {
         return;
     }
@@ -104,7 +104,7 @@ fn mutate_message(message: &mut Vec<u8>, random: &mut fastrand::Rng) {
         0 => message[at] ^= 1 << random.u32(..8),
         1 => message.truncate(at),
         2 => message.extend((0..random.usize(1..20)).map(|_| random.u8(..))),
-        3 => message[0] = *random.choice(b"BCDIMORTUYAES").expect("letters"),
+        3 => message[0] = *random.choice(b"BCDIMORTUYAESc").expect("letters"),
         4 | 5 => {
             let Some(field) = random.choice(wire::counts(message)) else { return };
             let was = message[field.clone()].iter().fold(0, |all, byte| all << 8 | u32::from(*byte));
