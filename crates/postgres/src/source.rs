@@ -21,5 +21,6 @@ pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comment
 pub use polling::lease::check_captured_numbers;
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
 pub use wal::receiver::is_walsender_busy;
+pub use wal::streamed::Protocol;
 pub(crate) use wal::unsendable::check_not_blocked;
 pub use wal::unsendable::{end_of_undecodable_wal, lock_slot, unlock_slot, unsendable_lock};

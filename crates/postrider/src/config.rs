@@ -89,6 +89,7 @@ pub(crate) struct Postgres {
     pub(crate) publication: String,
     #[serde(rename = "report_every_ms", deserialize_with = "milliseconds")]
     pub(crate) report_every: Duration,
+    pub(crate) streaming: bool,
 }
 
 /// The `[message]` section.

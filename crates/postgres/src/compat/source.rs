@@ -5,6 +5,7 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 
 use crate::preflight::source_kind::OTHER_SOURCE;
+use crate::source::wal::streamed::Protocol;
 use crate::{Admin, Error, FatalProblem, RelayTarget, SlotStream};
 
 impl SlotStream {
@@ -18,7 +19,7 @@ impl SlotStream {
         target: &RelayTarget,
         report_every: Duration,
     ) -> Result<SlotStream, Error> {
-        Self::resume(admin, target, report_every, Lsn(0)).await
+        Self::resume(admin, target, report_every, Lsn(0), Protocol::AtCommit).await
     }
 
     /// The acknowledgement that was last written to the server; 0/0 before the first.

@@ -78,6 +78,13 @@ const POSTGRES: &[Key] = &[
          Delivered events are acknowledged within about 100 ms regardless. With polling, it is the \
          interval between checks of the triggers and the backlog.",
     ),
+    key(
+        "streaming",
+        Bool,
+        Is("true"),
+        "Receive large transactions while they are open, so that they do not delay other events. Consumers get \
+         the same messages either way. It has no effect with polling or with `outbox.message_prefix`.",
+    ),
 ];
 
 const OUTBOX: &[Key] = &[
@@ -393,7 +400,8 @@ const LIMITS: &[Key] = &[
         "in_flight_bytes",
         Integer { min: 1, max: 1 << 40 },
         Is("67108864"),
-        "The maximum total size of the events in memory. A larger event is processed alone.",
+        "The maximum total size of the events in memory. A larger event is processed alone. With \
+         `postgres.streaming`, the events of open transactions can take half as much again.",
     ),
     key(
         "spill_bytes",

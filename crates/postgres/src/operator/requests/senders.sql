@@ -1,8 +1,10 @@
 -- Lists the requests of the transaction that began at $1 that have stopped an event which a relay may have loaded, if that
--- relay's session is still active.
+-- relay's session is still active. A session that has replaced its walsender holds the advisory lock of source/wal/switch.rs.
 -- Schema: 9 and later
 select r.slot, c.id, c.argument ? 'applied' as is_applied, r.decisions_seen::text as seen
 from postrider.command c join postrider.relay r on r.slot = c.argument ->> 'slot'
 where c.requested_at = $1::timestamptz and c.verb in ('park', 'discard')
-  and c.argument ->> 'sender' = postrider.active_session(r.slot)
+  and (c.argument ->> 'sender' = postrider.active_session(r.slot) or c.argument ? 'sender' and exists (
+    select from pg_locks l
+    where l.locktype = 'advisory' and (l.classid, l.objid, l.objsubid) = (1886548837, hashtext(r.slot)::oid, 2)))
 order by r.slot

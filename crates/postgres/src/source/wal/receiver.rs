@@ -32,6 +32,9 @@ use crate::connect::socket::Socket;
 use crate::connect::sqlstate::Operation;
 use crate::connect::wire::{self, Reader, WireError, take};
 use crate::error::Error;
+use crate::source::wal::streamed::{Doubt, Protocol, StreamedTransactions};
+use crate::sql::quote::double_quoted;
+use crate::sql::target::RelayTarget;
 
 /// The longest delay between an acknowledgement and the status update that carries it.
 const REPORT_WITHIN: Duration = Duration::from_millis(10);
@@ -39,11 +42,38 @@ const REPORT_WITHIN: Duration = Duration::from_millis(10);
 const BUFFER_FRAMES: usize = 64;
 /// Large enough to read a burst of WAL in a few system calls.
 const READ_BYTES: usize = 128 * 1024;
+/// How often the relay is told that the connection works while only the blocks of open transactions arrive.
+const SIGN_OF_LIFE_EVERY: Duration = Duration::from_millis(250);
+
+/// Why a receiver has no more frames.
+#[derive(Debug)]
+pub(super) enum End {
+    /// The connection has ended.
+    Failed(WireError),
+    /// The rest of the stream must be read with protocol 1. Status updates continue, so that the relay keeps the slot.
+    Doubt(Doubt),
+}
+
+impl From<WireError> for End {
+    fn from(error: WireError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The command that starts a stream at `start` or the slot's position, whichever is higher.
+pub(super) fn start_command(target: &RelayTarget, start: Lsn, protocol: Protocol) -> String {
+    // Replication commands have no escape string syntax.
+    let publication = double_quoted(target.publication()).replace('\'', "''");
+    format!(
+        "START_REPLICATION SLOT {} LOGICAL {start} ({}, publication_names '{publication}', messages 'true')",
+        double_quoted(target.slot()),
+        protocol.options()
+    )
+}
 
 /// A running stream. Dropping it closes the connection.
 pub(crate) struct Receiver {
-    /// The last item is the error that ended the session.
-    frames: mpsc::Receiver<Result<Received, WireError>>,
+    frames: mpsc::Receiver<Result<Received, End>>,
     acknowledged: watch::Sender<Lsn>,
     shared: Arc<Shared>,
     task: JoinSet<()>,
@@ -63,22 +93,35 @@ struct Shared {
 
 impl Receiver {
     /// Takes over a socket on which streaming has started. A status update is sent at least every `report_every`.
-    pub(super) fn spawn(socket: Socket, report_every: Duration) -> Self {
+    pub(super) fn spawn(
+        socket: Socket,
+        report_every: Duration,
+        streamed: Option<StreamedTransactions>,
+    ) -> Self {
         let (sender, frames) = mpsc::channel(BUFFER_FRAMES);
         let (acknowledged, position) = watch::channel(Lsn(0));
         let (shared, mut task) = (Arc::new(Shared::default()), JoinSet::new());
         let state = Arc::clone(&shared);
         task.spawn(async move {
             let (mut reader, writer) = tokio::io::split(socket);
+            let read = async {
+                match read_frames(&mut reader, streamed, &sender, &state).await {
+                    Err(End::Failed(error)) => error,
+                    Err(doubt @ End::Doubt(_)) => {
+                        sender.send(Err(doubt)).await.ok();
+                        std::future::pending().await
+                    }
+                }
+            };
             // Reading comes first, because an error message from the server says more than a failed write.
             let result = tokio::select! {
                 biased;
-                Err(error) = read_frames(&mut reader, &sender, &state) => Err(error),
+                error = read => Err(error),
                 result = report(writer, position, report_every, &state) => result,
             };
             if let Err(error) = result {
                 tokio::select! {
-                    _ = sender.send(Err(error)) => {}
+                    _ = sender.send(Err(error.into())) => {}
                     () = state.finish.notified() => {}
                 }
             } else {
@@ -90,12 +133,12 @@ impl Receiver {
     }
 
     /// Waits for the next message. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Received, WireError> {
-        self.frames.recv().await.unwrap_or_else(|| Err(WireError::connection("the session has ended")))
+    pub(super) async fn next(&mut self) -> Result<Received, End> {
+        self.frames.recv().await.unwrap_or_else(|| Err(WireError::connection("the session has ended").into()))
     }
 
     /// Returns a message that is available without waiting.
-    pub(super) fn try_next(&mut self) -> Option<Result<Received, WireError>> {
+    pub(super) fn try_next(&mut self) -> Option<Result<Received, End>> {
         self.frames.try_recv().ok()
     }
 
@@ -115,6 +158,12 @@ impl Receiver {
         }
     }
 
+    /// Takes over what `earlier` was reporting. Its walsender may have exited before it read the last status update.
+    pub(super) fn continue_reports_of(&self, earlier: &Self) {
+        self.set_in_quorum(earlier.shared.is_in_quorum.load(Relaxed));
+        self.acknowledge(*earlier.acknowledged.borrow());
+    }
+
     pub(crate) fn reported(&self) -> Lsn {
         Lsn(self.shared.reported.load(Relaxed))
     }
@@ -123,32 +172,64 @@ impl Receiver {
         Lsn(self.shared.arrived.load(Relaxed))
     }
 
-    /// Sends a final status update and waits until the server closes the connection. The caller applies a timeout.
-    pub(super) async fn finish(&mut self) {
-        self.shared.finish.notify_one();
-        self.task.join_next().await;
+    /// Returns a future that sends a final status update and waits until the server closes the connection. The caller applies
+    /// a timeout. Dropping the future closes the connection.
+    pub(super) fn finish(&mut self) -> impl Future<Output = ()> + use<> {
+        let (shared, mut task) = (Arc::clone(&self.shared), std::mem::take(&mut self.task));
+        async move {
+            shared.finish.notify_one();
+            task.join_next().await;
+        }
     }
 }
 
 async fn read_frames(
     socket: impl AsyncRead + Unpin,
-    frames: &mpsc::Sender<Result<Received, WireError>>,
+    mut streamed: Option<StreamedTransactions>,
+    frames: &mpsc::Sender<Result<Received, End>>,
     shared: &Shared,
-) -> Result<Infallible, WireError> {
+) -> Result<Infallible, End> {
     let (mut socket, mut reader) = (BufReader::with_capacity(READ_BYTES, socket), Reader::for_session());
+    let (mut sent, mut next_sign_of_life) = (Lsn(0), Instant::now());
     loop {
-        let message = reader.read(&mut socket).await?;
+        let message = reader.read(&mut socket).await.map_err(|error| {
+            let doubt = streamed.as_ref().and_then(|streamed| streamed.on_error(&error));
+            doubt.map_or(End::Failed(error), End::Doubt)
+        })?;
         // A server that shuts down also sends `CommandComplete` before it closes the connection.
         if !message.is_copy_data() {
             continue;
         }
-        let received = decode(message.payload)?;
-        shared.arrived.fetch_max(received.wal_end.0, Relaxed);
-        if matches!(received.frame, Frame::Keepalive { reply_requested: true, .. }) {
-            shared.reply_requested.notify_one();
+        let (content, wal_end) = open_envelope(message.payload)?;
+        shared.arrived.fetch_max(wal_end.0, Relaxed);
+        match (content, &mut streamed) {
+            (Content::Pgoutput(message), Some(streamed)) => {
+                streamed.on_message(message).await.map_err(End::Doubt)?;
+                while let Some(message) = streamed.next_message() {
+                    send(frames, decode(Content::Pgoutput(message))?).await?;
+                }
+                if streamed.is_in_block() && Instant::now() >= next_sign_of_life {
+                    next_sign_of_life = Instant::now() + SIGN_OF_LIFE_EVERY;
+                    // The position of a row must not be acknowledged, so this repeats that of the last keepalive.
+                    send(frames, decode(Content::Keepalive { wal_end: sent, reply_requested: false })?)
+                        .await?;
+                }
+            }
+            (content, _) => {
+                if let Content::Keepalive { reply_requested, .. } = content {
+                    sent = wal_end;
+                    if reply_requested {
+                        shared.reply_requested.notify_one();
+                    }
+                }
+                send(frames, decode(content)?).await?;
+            }
         }
-        frames.send(Ok(received)).await.map_err(WireError::connection)?;
     }
+}
+
+async fn send(frames: &mpsc::Sender<Result<Received, End>>, received: Received) -> Result<(), WireError> {
+    frames.send(Ok(received)).await.map_err(WireError::connection)
 }
 
 /// Sends status updates until the session is finished.
@@ -241,22 +322,32 @@ pub(super) struct Received {
     pub(super) frame: Frame,
     /// The transaction that this frame begins, if any.
     pub(super) begins: Option<OpenTransaction>,
-    /// The server's position according to the message.
-    pub(super) wal_end: Lsn,
 }
 
-/// Decodes the body of a `CopyData` message.
-fn decode(body: Bytes) -> Result<Received, WireError> {
+/// What a `CopyData` message contains.
+enum Content {
+    Keepalive { wal_end: Lsn, reply_requested: bool },
+    Pgoutput(Bytes),
+}
+
+/// Returns the content of a `CopyData` message, and the server's position according to it.
+fn open_envelope(body: Bytes) -> Result<(Content, Lsn), WireError> {
     Ok(match parse_copy_data(body)? {
         ReplicationCopyData::KeepAlive { wal_end, reply_requested, .. } => {
-            let wal_end = Lsn(wal_end.0);
-            Received { frame: Frame::Keepalive { wal_end, reply_requested }, begins: None, wal_end }
+            (Content::Keepalive { wal_end: Lsn(wal_end.0), reply_requested }, Lsn(wal_end.0))
         }
-        ReplicationCopyData::XLogData { wal_end, data, .. } => {
-            let (frame, begins) = decode_pgoutput(data)?;
-            Received { frame, begins, wal_end: Lsn(wal_end.0) }
-        }
+        ReplicationCopyData::XLogData { wal_end, data, .. } => (Content::Pgoutput(data), Lsn(wal_end.0)),
     })
+}
+
+fn decode(content: Content) -> Result<Received, WireError> {
+    let (frame, begins) = match content {
+        Content::Keepalive { wal_end, reply_requested } => {
+            (Frame::Keepalive { wal_end, reply_requested }, None)
+        }
+        Content::Pgoutput(message) => decode_pgoutput(message)?,
+    };
+    Ok(Received { frame, begins })
 }
 
 fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), WireError> {
@@ -357,6 +448,8 @@ mod tests {
     fn complete_messages_are_decoded_and_truncated_ones_are_errors() {
         let number = |value: u64| value.to_be_bytes().to_vec();
         let wal = |parts: &[&[u8]]| [b"w".to_vec(), number(1), number(9), number(0), parts.concat()].concat();
+        let decode =
+            |body| open_envelope(body).and_then(|(content, wal_end)| Ok((decode(content)?.frame, wal_end)));
         for (body, frame) in [
             (
                 [b"k".to_vec(), number(9), number(0), vec![1]].concat(),
@@ -376,7 +469,7 @@ mod tests {
             ),
         ] {
             let received = decode(body.clone().into()).expect("a complete message");
-            assert_eq!((received.frame, received.wal_end), (frame, Lsn(9)));
+            assert_eq!(received, (frame, Lsn(9)));
             // An empty pgoutput message is left to the relay's decoder.
             for length in (0..body.len()).filter(|&length| length != wal(&[]).len()) {
                 assert!(decode(body[..length].to_vec().into()).is_err(), "{length} bytes of {body:?}");

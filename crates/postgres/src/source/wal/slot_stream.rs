@@ -1,5 +1,8 @@
 //! A replication session that yields [`Frame`]s and acknowledges [`Watermark`]s.
 
+mod protocol;
+
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
@@ -16,15 +19,18 @@ use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::preflight::standbys::StandbyFacts;
 use crate::preflight::{self, relay_row};
-use crate::source::wal::receiver::{OpenTransaction, Received, Receiver, StreamWatchdog};
+use crate::source::wal::receiver::{End, OpenTransaction, Received, Receiver, StreamWatchdog, start_command};
+use crate::source::wal::streamed::{Protocol, StreamedTransactions, followed_oids};
 use crate::source::wal::visibility::CommitWatcher;
 use crate::source::wal::{acknowledged, unsendable};
 use crate::sql::checkpoint::Checkpoint;
-use crate::sql::quote::{double_quoted, literal, quoted};
+use crate::sql::quote::{literal, quoted};
 use crate::sql::target::RelayTarget;
+use protocol::Switching;
 
 /// The pause between two looks at the slot while the walsender is expected to change it.
 const SLOT_POLL: Duration = Duration::from_millis(20);
+const TABLES_CHANGED: &str = "the recorded outbox tables have changed";
 
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
 ///
@@ -41,8 +47,15 @@ pub struct SlotStream {
     commits: Option<CommitWatcher>,
     /// The next message, if its transaction was not visible when it arrived. Nothing overtakes it, not even a keepalive.
     held: Option<Received>,
-    /// The error that ended the session, which [`Self::next`] classifies.
-    ended: Option<WireError>,
+    /// Frames that were read and then put back. They precede all others.
+    unread: VecDeque<Frame>,
+    /// Why the receiver has no more frames. [`Self::next`] classifies it.
+    ended: Option<End>,
+    /// Present while the walsender is being replaced.
+    switching: Option<Switching>,
+    /// Every transaction that committed below this position has been read.
+    read: Lsn,
+    report_every: Duration,
     watchdog: StreamWatchdog,
     /// The coverage at the start of the session.
     coverage: Option<Coverage>,
@@ -103,6 +116,7 @@ impl SlotStream {
         target: &RelayTarget,
         report_every: Duration,
         delivered: Lsn,
+        protocol: Protocol,
     ) -> Result<SlotStream, Error> {
         let mut inspection = preflight::inspect(admin, target).await?;
         let server_limit = inspection.wal_sender_timeout;
@@ -110,16 +124,22 @@ impl SlotStream {
         let limit = admin.0.server.connect_timeout;
         let start =
             Some(delivered).filter(|_| inspection.slot_position().is_some_and(|slot| slot < delivered));
-        let opened = timeout(limit, open(admin, target, start.unwrap_or_default())).await;
+        let opened = timeout(limit, open(admin, target, start.unwrap_or_default(), protocol)).await;
         let (socket, walsender_pid) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(e)) => return Err(classify_error(admin, target, &e, None).await),
             Err(_) => return Err(Error::Outage("start the slot stream: no answer in time".to_owned())),
         };
-        let receiver = Receiver::spawn(socket, report_every);
+        let outboxes = followed_oids(inspection.coverage.as_ref());
+        let streamed = StreamedTransactions::new(protocol, admin, target, &outboxes);
+        let receiver = Receiver::spawn(socket, report_every, streamed);
         let statement = relay_row::opened(admin, &inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
         preflight::record_coverage(admin, target, &mut inspection, Mode::Stream).await?;
+        let followed = followed_oids(inspection.coverage.as_ref());
+        if protocol != Protocol::AtCommit && followed.iter().any(|oid| !outboxes.contains(oid)) {
+            return Err(Error::Outage(TABLES_CHANGED.to_owned()));
+        }
         let mut stream = SlotStream {
             receiver,
             admin: admin.clone(),
@@ -128,7 +148,11 @@ impl SlotStream {
             open: None,
             commits: None,
             held: None,
+            unread: VecDeque::new(),
             ended: None,
+            switching: None,
+            read: delivered,
+            report_every,
             last_commit: None,
             last_event: None,
             own_table: None,
@@ -168,7 +192,7 @@ impl SlotStream {
     pub fn tables_changed(&self, inspection: &Inspection) -> Option<Error> {
         let current = inspection.coverage.as_ref()?;
         let same = self.coverage.as_ref().is_some_and(|initial| initial.has_same_tables(current));
-        (!same).then(|| Error::Outage("the recorded outbox tables have changed".to_owned()))
+        (!same).then(|| Error::Outage(TABLES_CHANGED.to_owned()))
     }
 
     /// The pid of this session's walsender, which is the slot's `active_pid`.
@@ -178,6 +202,9 @@ impl SlotStream {
 
     /// Waits for the next frame, without a timeout, because an idle server sends nothing. Cancel safe.
     pub async fn next(&mut self) -> Result<Frame, Error> {
+        if let Some(frame) = self.unread.pop_front() {
+            return Ok(frame);
+        }
         while self.ended.is_none() {
             if let Some(frame) = self.release_held().await {
                 return Ok(frame);
@@ -194,8 +221,10 @@ impl SlotStream {
                 Err(error) => self.ended = Some(error),
             }
         }
-        let ended = self.ended.as_ref().expect("the session has ended");
-        Err(classify_error(&self.admin, &self.target, ended, self.open).await)
+        Err(match self.ended.as_ref().expect("the session has ended") {
+            End::Failed(error) => classify_error(&self.admin, &self.target, error, self.open).await,
+            End::Doubt(doubt) => Error::Outage(doubt.0.clone()),
+        })
     }
 
     /// Returns the message's frame, unless it is part of a transaction that is not known to be visible.
@@ -242,7 +271,8 @@ impl SlotStream {
             (self.open, self.last_commit) = (Some(transaction), Some(transaction.commit_lsn));
         }
         match &received.frame {
-            Frame::Commit { .. } => self.open = None,
+            Frame::Commit { end_lsn, .. } => (self.open, self.read) = (None, self.read.max(*end_lsn)),
+            Frame::Keepalive { wal_end, .. } if self.open.is_none() => self.read = self.read.max(*wal_end),
             Frame::Message { transactional: true, .. } => self.last_event = self.last_commit,
             // A publication for all tables also sends the relay's own writes, which must not cause further ones.
             Frame::Change(change) => match change.split_first_chunk::<5>() {
@@ -284,7 +314,7 @@ impl SlotStream {
     /// [`Self::next`] returns the error. It does not update the watchdog, which saves reading the clock for
     /// every frame.
     pub fn try_next(&mut self) -> Option<Frame> {
-        if self.held.is_some() {
+        if self.held.is_some() || self.ended.is_some() || !self.unread.is_empty() {
             return None;
         }
         match self.receiver.try_next()? {
@@ -434,16 +464,15 @@ impl SlotStream {
 
 /// Connects and starts streaming at `start` or the slot's position, whichever is higher. Returns the socket and the pid
 /// of the walsender.
-async fn open(admin: &Admin, target: &RelayTarget, start: Lsn) -> Result<(Socket, i32), WireError> {
+async fn open(
+    admin: &Admin,
+    target: &RelayTarget,
+    start: Lsn,
+    protocol: Protocol,
+) -> Result<(Socket, i32), WireError> {
     let connection = ReplicationConnection::open(admin).await?;
     let pid = connection.pid;
-    // Replication commands have no escape string syntax.
-    let publication = double_quoted(target.publication()).replace('\'', "''");
-    let command = format!(
-        "START_REPLICATION SLOT {} LOGICAL {start} (proto_version '1', publication_names '{publication}', messages 'true')",
-        double_quoted(target.slot())
-    );
-    Ok((connection.start_streaming(&command).await?, pid))
+    Ok((connection.start_streaming(&start_command(target, start, protocol)).await?, pid))
 }
 
 /// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`

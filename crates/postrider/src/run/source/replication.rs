@@ -10,7 +10,9 @@
 mod acknowledge;
 mod check;
 mod connect;
+mod protocol;
 mod stall;
+mod switch;
 mod unsendable;
 
 use std::sync::Arc;
@@ -35,6 +37,7 @@ use crate::run::recovery::plan::Policy;
 use acknowledge::Acknowledger;
 use check::CheckResult;
 use connect::Found;
+use protocol::ProtocolChoice;
 use stall::StallDetector;
 use unsendable::Unsendable;
 
@@ -76,6 +79,7 @@ pub(crate) struct Replication {
     /// Completes when another host has been promoted during the session.
     superseded: Option<BoxFuture<'static, String>>,
     stall: StallDetector,
+    protocol: ProtocolChoice,
     /// The highest position acknowledged or observed. It outlives the session, to verify the slot after a promotion.
     delivered: Option<DeliveredPosition>,
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
@@ -95,7 +99,7 @@ enum State {
     Connecting(BoxFuture<'static, Result<Found, Error>>),
     Streaming(Box<Streaming>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
-    Ending(BoxFuture<'static, Result<Unsendable, Error>>),
+    Ending(BoxFuture<'static, Result<Wakeup, Error>>),
     /// The server cannot send the next transaction.
     Blocked(Unsendable),
     /// The end of a backfill is being stored.
@@ -115,8 +119,24 @@ enum Wakeup {
     Attempted(Found),
     Frame(Frame),
     Blocked(Unsendable),
+    /// The stream must continue with protocol 1. [`State::Ending`] also hands the stream back.
+    FallBack(Error, Option<Box<Streaming>>),
+    /// The walsender with this pid has replaced the earlier one.
+    Switched(i32),
     Event(SourceEvent),
     Finished,
+}
+
+/// Waits for the next frame, or for the walsender that is replacing the current one. Cancel safe.
+async fn wait_for_stream(stream: &mut SlotStream) -> Result<Wakeup, Error> {
+    if stream.is_switching() {
+        return stream.switched().await.map(Wakeup::Switched);
+    }
+    match stream.next().await {
+        Ok(frame) => Ok(Wakeup::Frame(frame)),
+        Err(cause) if stream.needs_fallback() => Ok(Wakeup::FallBack(cause, None)),
+        Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Wakeup::Blocked),
+    }
 }
 
 impl State {
@@ -130,23 +150,23 @@ impl State {
             Self::Connecting(attempt) => attempt.await.map(Wakeup::Attempted),
             Self::Streaming(streaming) => loop {
                 let Streaming { stream, acks } = &mut **streaming;
-                acks.proceed(stream);
+                let is_switching = stream.is_switching();
+                if !is_switching {
+                    acks.proceed(stream);
+                }
                 tokio::select! {
                     biased;
                     stored = acks.stored() => if let Some(watermark) = stored {
                         stream.report(watermark);
                     },
-                    frame = stream.next(), if accepting && !backfilling => break match frame {
-                        Ok(frame) => Ok(Wakeup::Frame(frame)),
-                        Err(error) => Unsendable::from_error(error, Vec::new(), stream).map(Wakeup::Blocked),
-                    },
+                    wakeup = wait_for_stream(stream), if is_switching || (accepting && !backfilling) => break wakeup,
                 }
             },
             Self::Finishing(finishing) => {
                 finishing.await;
                 Ok(Wakeup::Finished)
             }
-            Self::Ending(ending) => ending.await.map(Wakeup::Blocked),
+            Self::Ending(ending) => ending.await,
             Self::Blocked(unsendable) if !backfilling => Ok(Wakeup::Event(unsendable.next(accepting).await)),
             _ => std::future::pending().await,
         }
@@ -178,6 +198,7 @@ impl Replication {
             last_frame_at: Instant::now(),
             superseded: None,
             stall: StallDetector::default(),
+            protocol: ProtocolChoice::of(config),
             delivered: None,
             checks_after_quarantine_job: 0,
             synchronous_warning: None,
@@ -297,6 +318,15 @@ impl EventSource for Replication {
                         return SourceEvent::Frame(frame);
                     }
                     Ok(Wakeup::Blocked(unsendable)) => return self.on_blocked(unsendable),
+                    Ok(Wakeup::FallBack(cause, streaming)) => {
+                        if let Some(streaming) = streaming {
+                            self.state = State::Streaming(streaming);
+                        }
+                        if let Some(event) = self.fall_back(cause) {
+                            return event;
+                        }
+                    }
+                    Ok(Wakeup::Switched(walsender_pid)) => return self.on_switched(walsender_pid),
                     Ok(Wakeup::Event(event)) => return event,
                     Ok(Wakeup::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
                     Err(error) => return self.fail(error),
@@ -352,15 +382,20 @@ impl EventSource for Replication {
     /// into the same problem.
     fn on_fenced(&mut self, error: Error) {
         self.state = match std::mem::replace(&mut self.state, State::Failed) {
-            State::Streaming(streaming) => {
-                let mut stream = streaming.stream;
+            State::Streaming(mut streaming) if !streaming.stream.is_switching() => {
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
+                    let stream = &mut streaming.stream;
                     let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
-                    Unsendable::from_error(error, frames, &stream)
+                    if stream.needs_fallback() {
+                        stream.put_back(frames);
+                        return Ok(Wakeup::FallBack(error, Some(streaming)));
+                    }
+                    Unsendable::from_error(error, frames, stream).map(Wakeup::Blocked)
                 }))
             }
             // In the blocked state this only means that another relay tried the slot. It will get no further.
+            // During a switch, the task is repeated with the new walsender.
             other => other,
         };
     }
@@ -418,7 +453,10 @@ impl EventSource for Replication {
         }
         match self.state {
             State::Streaming(streaming) => {
-                let (Streaming { stream, acks }, started) = (*streaming, Instant::now());
+                let (Streaming { mut stream, acks }, started) = (*streaming, Instant::now());
+                if stream.is_switching() {
+                    timeout(limit / 2, stream.switched()).await.ok()?.ok()?;
+                }
                 let last = OptionFuture::from(last.map(|last| acks.finish(&stream, last, limit / 2))).await;
                 stream.close(last.flatten(), limit.saturating_sub(started.elapsed())).await
             }

@@ -6,6 +6,7 @@ mod partitions;
 mod publication_changes;
 mod publication_checks;
 mod slots;
+mod streaming;
 mod table_changes;
 mod transactions;
 mod unsendable_rows;

@@ -49,7 +49,7 @@ async fn relay_waits_at_an_unsendable_row_without_resending_earlier_rows() -> Re
     env.expect_delivery().await
 }
 
-const UNTRANSLATABLE: &str = r"convert_from('\x228ff5a122', 'EUC_JP')::json";
+pub(super) const UNTRANSLATABLE: &str = r"convert_from('\x228ff5a122', 'EUC_JP')::json";
 
 /// Writes two unroutable events, followed by a row that the server cannot send.
 async fn unroutable_before_unsendable(test: &str) -> Result<TestEnv> {

@@ -28,11 +28,13 @@ pub(super) struct CheckResult {
 }
 
 impl Replication {
-    /// Starts a check. Does nothing without a session.
+    /// Starts a check. Does nothing without a session, or while the walsender is being replaced.
     pub(super) fn start_check(&mut self, id: CheckId) {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.state {
-            State::Streaming(streaming) => (Some(streaming.stream.walsender_pid()), None),
+            State::Streaming(streaming) if !streaming.stream.is_switching() => {
+                (Some(streaming.stream.walsender_pid()), None)
+            }
             State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),
             _ => return,
         };
@@ -148,7 +150,10 @@ impl Replication {
                     None if self.have_tables_changed(&inspection) => {
                         self.restart("init has changed the outbox tables, starting a new session")
                     }
-                    None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
+                    None => {
+                        self.return_to_streaming_if_due(&inspection);
+                        SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
+                    }
                 }
             }
             (State::Streaming(_), Err(error)) if error.is_shutdown() => {

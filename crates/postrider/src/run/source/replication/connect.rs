@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use futures_util::TryFutureExt as _;
 use postrider_postgres::internal::preflight::tables::{self, Unlisted};
+use postrider_postgres::internal::source::Protocol;
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
@@ -166,6 +167,8 @@ impl Replication {
         let standbys = inspection.standbys.clone();
         self.unlisted = Unlisted::of(&inspection, &self.listed);
         let (listed, unlisted) = (self.listed.clone(), self.unlisted.clone());
+        // A backfill does not read the stream.
+        let protocol = if sends_backfill { Protocol::AtCommit } else { self.protocol.current() };
         let connect = async move {
             let history = source::timeline_history(&admin, &target).await?;
             preflight::repair_earlier_restore(&admin, target.slot()).await?;
@@ -174,7 +177,7 @@ impl Replication {
             let start = if sends_backfill { Lsn(0) } else { delivered };
             let source_identity = preflight::source_identity(&admin, Source::Wal).await?;
             let session_target = unlisted.extend(&admin, &target).await?;
-            let stream = SlotStream::resume(&admin, &session_target, report_every, start).await?;
+            let stream = SlotStream::resume(&admin, &session_target, report_every, start, protocol).await?;
             tables::record_takeover(&admin, &target, &listed, &inspection).await?;
             let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot()) };
             let backfill =

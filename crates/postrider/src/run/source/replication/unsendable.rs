@@ -183,7 +183,7 @@ impl Replication {
     }
 
     /// Repeating a check is harmless, because the state machine ignores a second result for the same id.
-    fn repeat_last_check(&mut self) {
+    pub(super) fn repeat_last_check(&mut self) {
         if let Some(id) = self.last_check {
             self.start_check(id);
         }

@@ -1,0 +1,17 @@
+-- Whether a table in $2 or one of its partitions may have been altered during a transaction that the slot $1 has yet to
+-- send. Such a change cannot be older than the slot's catalog_xmin. The statement locks none of the tables.
+with recursive tables (id) as (
+    select unnest($2::oid[])
+    union
+    select inhrelid from pg_inherits join tables on inhparent = id)
+select exists (
+    select from tables, lateral (
+        select xmin from pg_class where oid = id
+        union all
+        select xmin from pg_attribute where attrelid = id
+        union all
+        select xmin from pg_publication_rel where prrelid = id) catalog_row (written_by)
+    where age(written_by) <= age(slot.catalog_xmin)
+        -- The id in a frozen row can appear to lie far in the future.
+        and age(written_by) > -1000000) as is_altered
+from pg_replication_slots slot where slot_name = $1::text

@@ -1,0 +1,132 @@
+//! Compares the messages of a streaming relay, which is restarted and killed, with those of a relay that uses protocol 1.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context as _, Result, ensure};
+use testenv::consumer::{Delivery, Queue, QueueKind, drain};
+use testenv::oracle::Slot;
+use testenv::{Postgres, PostgresOptions};
+
+use super::sessions::Sessions;
+use super::{PAUSED, TOO_MANY, bulk, events, stream_early, wait_streamed};
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
+
+const STEPS_PER_ROUND: u32 = 50;
+
+async fn compare(mut options: PostgresOptions, seed: u64, rounds: u32) -> Result<()> {
+    options.fsync = false;
+    options.settings.push(("max_prepared_transactions".to_owned(), "4".to_owned()));
+    let server = Postgres::start(options).await?;
+    let mut env = TestEnv::on_server(&server, "streamed").await?;
+    stream_early(&mut env).await?;
+    // Generated ids contain the position.
+    env.set("outbox.id", "");
+    let name = env.scope.named("reference");
+    let queue = Queue::bound(env.queue.url(), &name, QueueKind::Classic, &name).await?;
+    let reference = env.admin.clone().set("postgres.slot", &name).set("rabbitmq.exchange", &name);
+    expect(&reference, "init", 0).await?;
+
+    roll_back_without_an_abort_message(&env).await?;
+    run_rounds(&env, seed, rounds).await?;
+    wait_streamed(&env, i64::from(rounds)).await?;
+
+    let mut relay = RelayProcess::start(&reference.set("postgres.streaming", "false"))?;
+    catch_up(&env, &name).await?;
+    relay.expect_drain().await?;
+    let streamed =
+        format!("select stream_txns::text from pg_stat_replication_slots where slot_name = '{name}'");
+    assert_eq!(env.text(&streamed).await?, "0");
+    let (found, expected) = tokio::try_join!(drain(&env.queue), drain(&queue))?;
+    assert_eq!(env.text("select count(*)::text from postrider.outbox").await?, expected.len().to_string());
+    let (mut found, expected) = (by_aggregate(&found), by_aggregate(&expected));
+    for (aggregate, expected) in expected {
+        let found = found.remove(&aggregate).unwrap_or_default();
+        let same = found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
+        assert_eq!(found.get(same), expected.get(same), "seed {seed}, message {same} of {aggregate:?}");
+    }
+    ensure!(found.is_empty(), "seed {seed} has published uncommitted aggregates: {:?}", found.keys());
+    Ok(())
+}
+
+/// Each round has its own relay. Transactions stay open from one round to the next.
+async fn run_rounds(env: &TestEnv, seed: u64, rounds: u32) -> Result<()> {
+    let (mut sessions, mut random) = (Sessions::connect(env, seed).await?, fastrand::Rng::with_seed(!seed));
+    for round in 0..rounds {
+        let mut relay = env.start_relay().await?;
+        for _ in 0..STEPS_PER_ROUND {
+            // Once a column has changed, most rollbacks cause a fallback, which would hide other mistakes.
+            sessions.step(round >= rounds / 2).await?;
+        }
+        sessions.unlock_outbox().await?;
+        if random.u32(..4) > 0 {
+            catch_up(env, env.name()).await.with_context(|| relay.log_text())?;
+        }
+        if random.bool() { relay.kill().await? } else { relay.expect_drain().await? }
+    }
+    let mut relay = env.start_relay().await?;
+    sessions.finish_all().await?;
+    env.execute(&format!("{} {}", events(TOO_MANY, "last"), bulk(1000))).await?;
+    catch_up(env, env.name()).await.with_context(|| relay.log_text())?;
+    relay.wait_log(PAUSED, LIMIT).await?;
+    relay.expect_drain().await
+}
+
+/// After a restart, the server reads a large savepoint back from disk and streams it, but does not announce its rollback.
+async fn roll_back_without_an_abort_message(env: &TestEnv) -> Result<()> {
+    let (mut relay, open) = (env.start_relay().await?, env.sql().await?);
+    open.batch_execute(&format!("begin; savepoint s; {} {}", events(1, "lost"), bulk(10_000))).await?;
+    catch_up(env, env.name()).await?;
+    relay.expect_drain().await?;
+    let mut relay = env.start_relay().await?;
+    open.batch_execute(&bulk(1)).await?;
+    catch_up(env, env.name()).await?;
+    open.batch_execute(&format!("rollback to s; {} commit", events(1, "kept"))).await?;
+    catch_up(env, env.name()).await?;
+    assert_eq!(relay.count_lines(PAUSED), 0, "{}", relay.log_text());
+    relay.expect_drain().await
+}
+
+/// Waits until the slot has passed everything that was written, including the changes of open transactions.
+async fn catch_up(env: &TestEnv, slot: &str) -> Result<()> {
+    let commit = "insert into bulk values (0) returning pg_current_wal_insert_lsn()";
+    let end = env.sql.query_one(commit, &[]).await?.get(0);
+    Slot::wait(&env.sql, slot, "at the end", LIMIT, |slot| slot.confirmed_flush_lsn > end).await.map(drop)
+}
+
+/// The messages of each aggregate in order of arrival. Only exact copies are left out.
+fn by_aggregate(deliveries: &[Delivery]) -> BTreeMap<Option<&str>, Vec<String>> {
+    let (mut seen, mut aggregates) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+    for delivery @ Delivery { routing_key, properties, headers, body, .. } in deliveries {
+        // The broker adds headers of its own.
+        let headers: Vec<_> = headers.iter().filter(|(name, _)| !name.starts_with("x-")).collect();
+        let message = format!("{routing_key} {properties:?} {headers:?} {}", String::from_utf8_lossy(body));
+        if seen.insert(message.clone()) {
+            aggregates.entry(delivery.text("aggregate_id")).or_default().push(message);
+        }
+    }
+    aggregates
+}
+
+mod extended {
+    use super::*;
+
+    const VERSIONS: [u32; 3] = [14, 15, 18];
+
+    #[tokio::test]
+    async fn consumers_get_the_messages_of_protocol_1() -> Result<()> {
+        for major in VERSIONS {
+            let compared = compare(PostgresOptions::version(major)?, major.into(), 8).await;
+            compared.with_context(|| format!("compare on PostgreSQL {major}"))?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn more_seeds_give_the_messages_of_protocol_1() -> Result<()> {
+        for (seed, major) in (100..106).zip(VERSIONS.into_iter().cycle()) {
+            let compared = compare(PostgresOptions::version(major)?, seed, 30).await;
+            compared.with_context(|| format!("compare seed {seed} on PostgreSQL {major}"))?;
+        }
+        Ok(())
+    }
+}
