@@ -6,6 +6,7 @@
 //! ledger ([`crate::oracle::Truth::of_ledger`]).
 
 mod backlog;
+mod bulk;
 mod ledger;
 mod load;
 mod reminders;
@@ -25,6 +26,7 @@ use crate::eventually;
 use transaction::{Connection, Outcome, Plan};
 
 pub use backlog::Backlog;
+pub use bulk::BulkWriter;
 pub use ledger::create as create_shop;
 pub use load::Load;
 pub use reminders::Reminders;

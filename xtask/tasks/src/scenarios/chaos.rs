@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use testenv::Source;
 use testenv::oracle::{Quarantine, judge};
-use testenv::writer::{Load, Reminders, Writer};
+use testenv::writer::{BulkWriter, Load, Reminders, Writer};
 use tokio::time::sleep;
 use xtask::cli::ChaosArgs;
 use xtask::workspace;
@@ -56,6 +56,7 @@ pub(crate) async fn run(root: &Path, arguments: ChaosArgs) -> Result<()> {
 }
 
 async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &ChaosArgs) -> Result<()> {
+    let bulk = BulkWriter::start(&fixture.env.scope.admin_url()).await?;
     fixture.start()?;
     fixture.relay().wait_ready(LIMIT).await?;
     let load = Load {
@@ -96,6 +97,7 @@ async fn run_faults(fixture: &mut Fixture, seed: u64, arguments: &ChaosArgs) -> 
     }
     println!("{:7.1} s       no more faults", began.elapsed().as_secs_f64());
     reminders.stop().await?;
+    println!("{} bulk jobs were committed", bulk.stop().await?);
     settle(fixture, &mut writer, &faults).await
 }
 

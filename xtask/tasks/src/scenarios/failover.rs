@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::oracle::{Fault, Truth, judge};
+use testenv::writer::BulkWriter;
 use testenv::{LIMIT, Sql};
 use xtask::cli::FailoverArgs;
 use xtask::workspace;
@@ -31,6 +32,7 @@ pub(crate) async fn run(root: &Path, arguments: FailoverArgs) -> Result<()> {
 }
 
 async fn run_rounds(fixture: &mut Fixture, rounds: u32) -> Result<()> {
+    let bulk = BulkWriter::start(&fixture.admin_url).await?;
     fixture.restore().await.context("start the relays")?;
     println!("round  fault           promotion to delivery  second fault");
     let mut delays = Vec::new();
@@ -40,6 +42,7 @@ async fn run_rounds(fixture: &mut Fixture, rounds: u32) -> Result<()> {
     delays.sort();
     let median = (delays[(delays.len() - 1) / 2] + delays[delays.len() / 2]) / 2;
     println!("promotion to delivery: median {median:.2?}, maximum {:.2?}", delays[delays.len() - 1]);
+    println!("{} bulk jobs were committed", bulk.stop().await?);
     verify(fixture).await
 }
 
