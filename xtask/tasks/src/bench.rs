@@ -3,6 +3,7 @@
 //! A measurement fails if it loses an event or delivers an unexpected duplicate.
 
 mod backlog;
+mod busy;
 mod child;
 mod compare;
 mod depth;
@@ -22,7 +23,7 @@ mod timers;
 mod traces;
 mod waiting;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use testenv::consumer::QueueKind;
 use testenv::install::{self, Servers};
 use xtask::cli::{BenchArgs, Other};
@@ -48,6 +49,9 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
     let machine = env.machine().await?;
     println!("{machine}");
     let (events, runs) = (arguments.events(), arguments.runs);
+    if arguments.busy {
+        return measure_busy_database(&env, &arguments).await;
+    }
     if arguments.traces {
         return throughput::compare_traces(&env, &Case::new(events), runs).await;
     }
@@ -84,6 +88,18 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
         }
     }
     Ok(())
+}
+
+async fn measure_busy_database(env: &BenchEnv, arguments: &BenchArgs) -> Result<()> {
+    let debezium = match arguments.against {
+        Some(Other::Debezium) => Comparison::prepare().await?,
+        Some(Other::Poller) => bail!("compare with a poller: --busy supports only --against debezium"),
+        None => None,
+    };
+    if arguments.selects("default") {
+        throughput::compare_streaming(env, &Case::new(arguments.events()), arguments.runs).await?;
+    }
+    busy::measure(env, arguments.events(), debezium.as_ref(), |title| arguments.selects(title)).await
 }
 
 /// Measures each selected case at each round-trip time.
@@ -129,6 +145,7 @@ pub(crate) async fn smoke() -> Result<()> {
     poller_comparison::compare(&env, case.events, steady, 1, is_backlog)
         .await
         .context("compare with a poller")?;
+    busy::measure(&env, 100, None, |title| title.ends_with("one event")).await.context("run a bulk job")?;
     polling::compare(&env, case, steady, 1, None).await.context("compare the sources")
 }
 

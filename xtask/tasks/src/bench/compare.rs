@@ -8,7 +8,7 @@ mod messages;
 mod speed;
 
 use anyhow::{Context as _, Result};
-use testenv::{Debezium, Sql};
+use testenv::{Debezium, Sql, Worker};
 
 use super::backlog::Case;
 use super::env::BenchEnv;
@@ -42,6 +42,15 @@ impl Comparison {
         let sql = database(env, "messages").await?;
         messages::compare(env, &self.debezium, &sql, "messages").await?;
         env.remove("messages").await
+    }
+
+    /// Creates Debezium's table and a slot that is named like the database, and starts an engine.
+    pub(super) async fn start_engine(&self, env: &BenchEnv, sql: &Sql, database: &str) -> Result<Worker> {
+        sql.batch_execute(TABLE).await.context("create the outbox table")?;
+        speed::create_slot(sql, database).await?;
+        let engine = speed::start(env, &self.debezium, database, database)?;
+        env.walsender(sql, database).await?;
+        Ok(engine)
     }
 
     /// Measures throughput. Cases that differ only in the relay's settings share one measurement.

@@ -75,6 +75,11 @@ impl Depth {
 
     /// Waits until the queue holds at least `events` messages.
     pub(super) async fn reach(&self, events: u32) -> Result<()> {
+        self.reach_patiently(events, STALL).await
+    }
+
+    /// Like [`Self::reach`], but fails only if the queue does not grow for `stall`.
+    pub(super) async fn reach_patiently(&self, events: u32, stall: Duration) -> Result<()> {
         let mut last = (Instant::now(), 0);
         while last.1 < events {
             sleep(PAUSE).await;
@@ -83,7 +88,7 @@ impl Depth {
                 last = (Instant::now(), count);
             }
             let waited = last.0.elapsed();
-            ensure!(waited < STALL, "fill the queue: {} of {events}, and no more for {waited:?}", last.1);
+            ensure!(waited < stall, "fill the queue: {} of {events}, and no more for {waited:?}", last.1);
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use testenv::Sql;
 
+use super::env::BenchEnv;
 use super::steady::writer::APPLICATION_NAME;
 
 /// The sessions by process id. The application's writers and vacuum are not included.
@@ -32,6 +33,18 @@ impl SessionCpu {
         let times: HashMap<_, _> = sessions.iter().filter_map(|row| read(row.get(0), row.get(1))).collect();
         ensure!(!times.is_empty(), "read the sessions' CPU time from /proc/PID/schedstat");
         Ok(Self(times))
+    }
+
+    /// Opens a connection for the application, whose time [`Self::read`] leaves out.
+    pub(super) async fn uncounted_session(env: &BenchEnv, database: &str) -> Result<Sql> {
+        let sql = env.pair.postgres.connect(database).await?;
+        sql.batch_execute(&format!("set application_name = '{APPLICATION_NAME}'")).await?;
+        Ok(sql)
+    }
+
+    /// Takes the times of a later sample, and keeps those of the sessions that have ended.
+    pub(super) fn update(&mut self, later: Self) {
+        self.0.extend(later.0);
     }
 
     /// The time that the sessions which still exist have used since `earlier`.

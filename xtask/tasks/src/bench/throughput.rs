@@ -181,6 +181,27 @@ pub(super) async fn compare_traces(env: &BenchEnv, case: &Case, runs: u32) -> Re
     env.remove(database).await
 }
 
+/// Drains the same backlog with `postgres.streaming` on and off, and prints the ratio of each pair.
+pub(super) async fn compare_streaming(env: &BenchEnv, case: &Case, runs: u32) -> Result<()> {
+    let slot = |run: u32, is_on: bool| format!("streaming_{run}_{is_on}");
+    let slots = (0..runs).flat_map(|run| [slot(run, false), slot(run, true)]);
+    let (drain, mut ratios) = (Drain::write(env, "streaming", case, slots).await?, Vec::new());
+    for run in 0..runs {
+        let mut rates = [0.0; 2];
+        // Swap the order in each run to cancel out drift in the machine's speed.
+        for is_on in [run % 2 == 0, run % 2 == 1] {
+            let slot = slot(run, is_on);
+            let program = drain.program(&slot).set("postgres.streaming", is_on.to_string());
+            let (reading, _) = drain.relay_with(&slot, &program).await?;
+            eprintln!("{slot}: {reading}");
+            rates[usize::from(is_on)] = reading.events_per_s;
+        }
+        ratios.push(rates[1] / rates[0]);
+    }
+    println!("\n{case}\nrate with streaming on / off: {:.2}, the median of {ratios:.2?}", median(&ratios));
+    env.remove(drain.database).await
+}
+
 impl<'a> Drain<'a> {
     /// Creates a database and writes the backlog. Each measurement needs one of `slots`, which are created first.
     pub(super) async fn write(
@@ -246,9 +267,13 @@ impl<'a> Drain<'a> {
     }
 
     pub(super) async fn relay(&self, slot: &str) -> Result<(Reading, Delivery)> {
+        self.relay_with(slot, &self.program(slot)).await
+    }
+
+    async fn relay_with(&self, slot: &str, program: &Program) -> Result<(Reading, Delivery)> {
         let (queue, depth) = self.empty_queue().await?;
         let filled = async |_: &Relay| depth.fill(self.case.events).await;
-        let reading = self.relayed(slot, &self.program(slot), filled).await?;
+        let reading = self.relayed(slot, program, filled).await?;
         Ok((reading, self.close(queue, depth).await?))
     }
 

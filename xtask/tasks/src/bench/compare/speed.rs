@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use testenv::Sql;
 use testenv::debezium::{Connector, Debezium};
 use testenv::relay::Usage;
+use testenv::{Sql, Worker};
 
 use crate::bench::backlog::{Case, DEBEZIUM_OUTBOX};
 use crate::bench::depth::Depth;
@@ -27,8 +27,7 @@ pub(super) async fn drain(
 ) -> Result<Vec<Reading>> {
     let slots: Vec<_> = (1..=runs).map(|run| format!("debezium{run}")).collect();
     for slot in &slots {
-        let create = "select pg_create_logical_replication_slot($1, 'pgoutput')";
-        sql.execute(create, &[slot]).await.context("create a slot")?;
+        create_slot(sql, slot).await?;
     }
     case.write(sql, DEBEZIUM_OUTBOX).await?;
     let mut readings = Vec::new();
@@ -36,15 +35,7 @@ pub(super) async fn drain(
         let queue = env.queue(case.queue).await?;
         let depth = Depth::open(queue.url(), queue.name()).await?;
         env.wait_idle().await?;
-        let connector = Connector {
-            database: DATABASE,
-            slot,
-            publication: "debezium",
-            exchange: EXCHANGE,
-            format: "simplestring",
-            properties: &TUNED,
-        };
-        let engine = debezium.start_with_broker(&env.pair, &env.broker_url(), &connector)?;
+        let engine = start(env, debezium, DATABASE, slot)?;
         let reading =
             async { measure(env, case, engine.pid(), env.walsender(sql, slot).await?, &depth).await };
         let reading =
@@ -55,6 +46,23 @@ pub(super) async fn drain(
         readings.push(reading);
     }
     Ok(readings)
+}
+
+pub(super) async fn create_slot(sql: &Sql, slot: &str) -> Result<()> {
+    let create = "select pg_create_logical_replication_slot($1, 'pgoutput')";
+    sql.execute(create, &[&slot]).await.context("create a slot").map(drop)
+}
+
+pub(super) fn start(env: &BenchEnv, debezium: &Debezium, database: &str, slot: &str) -> Result<Worker> {
+    let connector = Connector {
+        database,
+        slot,
+        publication: "debezium",
+        exchange: EXCHANGE,
+        format: "simplestring",
+        properties: &TUNED,
+    };
+    debezium.start_with_broker(&env.pair, &env.broker_url(), &connector)
 }
 
 /// Measures from the first message in the queue to the last, which excludes the start of the JVM.
