@@ -72,7 +72,7 @@ const WEEKLY: &[&str] = &[
     "postrider/faults rabbitmq::negotiated_limits::extended::as_many_channels",
     "postrider/faults rabbitmq::negotiated_limits::extended::frame_max",
     "postrider/faults rabbitmq::negotiated_limits::extended::relay_uses_fewer",
-    // This test compares streaming with protocol 1 for more seeds. CI runs one short sequence on each of three server versions.
+    // This test compares streaming with protocol 1 in longer sequences. CI runs one short sequence on each of three server versions.
     "postrider/real replication::streaming::random::extended::more_",
     // This test shuts PostgreSQL down while the relay's buffer is full. CI tests the same case with a proxy between them.
     "postrider/faults postgres::shutdown::versioned::extended::saturated_relay_does_not",

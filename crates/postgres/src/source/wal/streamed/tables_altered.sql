@@ -1,12 +1,13 @@
 -- Whether a table in $2 or one of its partitions may have been altered during a transaction that the slot $1 has yet to
 -- send. Such a change cannot be older than the slot's catalog_xmin. The statement locks none of the tables.
+-- It need not find a rewrite or a truncation, because a walsender that has missed one fails with an error.
 with recursive tables (id) as (
     select unnest($2::oid[])
     union
     select inhrelid from pg_inherits join tables on inhparent = id)
 select exists (
     select from tables, lateral (
-        select xmin from pg_class where oid = id
+        select xmin from pg_inherits where inhrelid = id
         union all
         select xmin from pg_attribute where attrelid = id
         union all

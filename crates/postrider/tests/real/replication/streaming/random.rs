@@ -53,14 +53,16 @@ async fn run_rounds(env: &TestEnv, seed: u64, rounds: u32) -> Result<()> {
     let (mut sessions, mut random) = (Sessions::connect(env, seed).await?, fastrand::Rng::with_seed(!seed));
     for round in 0..rounds {
         let mut relay = env.start_relay().await?;
+        // Once a column has changed, most rollbacks cause a fallback, which would hide other mistakes.
+        let changes_columns = round >= rounds / 2;
         for _ in 0..STEPS_PER_ROUND {
-            // Once a column has changed, most rollbacks cause a fallback, which would hide other mistakes.
-            sessions.step(round >= rounds / 2).await?;
+            sessions.step(changes_columns).await?;
         }
         sessions.unlock_outbox().await?;
         if random.u32(..4) > 0 {
             catch_up(env, env.name()).await.with_context(|| relay.log_text())?;
         }
+        assert!(changes_columns || relay.count_lines("altered") == 0, "{}", relay.log_text());
         if random.bool() { relay.kill().await? } else { relay.expect_drain().await? }
     }
     let mut relay = env.start_relay().await?;
@@ -122,9 +124,9 @@ mod extended {
     }
 
     #[tokio::test]
-    async fn more_seeds_give_the_messages_of_protocol_1() -> Result<()> {
-        for (seed, major) in (100..106).zip(VERSIONS.into_iter().cycle()) {
-            let compared = compare(PostgresOptions::version(major)?, seed, 30).await;
+    async fn more_rounds_give_the_messages_of_protocol_1() -> Result<()> {
+        for (seed, major) in (100..).zip(VERSIONS) {
+            let compared = compare(PostgresOptions::version(major)?, seed, 40).await;
             compared.with_context(|| format!("compare seed {seed} on PostgreSQL {major}"))?;
         }
         Ok(())
