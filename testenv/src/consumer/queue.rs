@@ -66,6 +66,15 @@ impl Queue {
         Ok(queue)
     }
 
+    /// Declares a classic queue that the broker deletes when its last consumer leaves.
+    pub async fn declare_auto_delete(url: &str, name: &str) -> Result<Self> {
+        let declare = QueueDeclareArguments::durable_client_named(name).auto_delete(true).finish();
+        let broker = Broker::open(url).await?;
+        broker.request("declare the queue", broker.channel.queue_declare(declare)).await?;
+        broker.close().await?;
+        Ok(Self::existing(url, name))
+    }
+
     /// Declares a queue and a durable topic exchange, and binds them with the routing key `#`.
     pub async fn bound(url: &str, name: &str, kind: QueueKind, exchange: &str) -> Result<Self> {
         let queue = Self::declare(url, name, kind, &[]).await?;

@@ -36,7 +36,7 @@ type intake[T any] struct {
 func (c *consumer[T]) keepSubscribed(ctx context.Context) {
 	in := &intake[T]{
 		consumer: c, scheduler: scheduler{config: c.config},
-		handover: handover{deadline: c.deadline(), partitions: c.config.Partitions > 0},
+		handover: handover{deadline: c.deadline(), partitions: c.config.Partitions > 0, defers: c.retries != nil},
 		finished: make(chan []*job, c.config.Workers), chores: make(chan func()), probe: &job{},
 	}
 	// The workers outlast their jobs, because growing a new stack for each message is expensive.
@@ -172,7 +172,7 @@ func (in *intake[T]) resignIfUnable(ctx context.Context) {
 	if in.current == nil || !in.handover.isTimeToCount(unable, in.scheduler.holds()) {
 		return
 	}
-	consumers := in.current.link.countConsumers(in.sources[0].queue)
+	consumers := in.current.countConsumers(in.sources[0].queue)
 	in.acceptArrived() // The messages of a consumer that has just left may have arrived.
 	if in.current == nil || !in.handover.mustResign(unable, in.scheduler.holds(), consumers) {
 		return
@@ -180,6 +180,9 @@ func (in *intake[T]) resignIfUnable(ctx context.Context) {
 	in.config.Logger.Warn("giving up the subscription to "+in.config.Queue, "error", detail)
 	in.retryAfter(ReasonStarting, fmt.Errorf("%w: %s", errResigned, detail))
 	in.unsubscribe()
+	if !mayReturn(in.handover.defers, in.handover.partitions) {
+		return
+	}
 	// Only leaving shows whether the queue has another consumer.
 	in.isSubscribing = true
 	go func() {

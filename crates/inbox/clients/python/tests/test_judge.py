@@ -6,7 +6,7 @@ import unittest
 from pathlib import Path
 
 from postrider._watchdog.heartbeats import OBSERVE, TERMINATE
-from postrider._watchdog.judge import Peers, judge, must_resign
+from postrider._watchdog.judge import Peers, judge, may_return, must_resign
 
 TABLE = json.loads((Path(__file__).resolve().parents[3] / "tests/watchdog.json").read_text())
 
@@ -23,9 +23,14 @@ class Judge(unittest.TestCase):
     def test_giving_up_the_subscription(self) -> None:
         for case in TABLE["resign"]:
             times = case.get("joined_ago_s", math.inf), case.get("redelivered_ago_s", math.inf)
-            peers = Peers(*times, case.get("partitions", False))
+            peers = Peers(*times, *(case.get(fact, False) for fact in ("partitions", "defers", "alone")))
             with self.subTest(case["name"]):
                 self.assertEqual(must_resign(case["unable_s"], 35, case["holds"], peers), case["expect"])
+
+    def test_returning(self) -> None:
+        for case in TABLE["return"]:
+            with self.subTest(case["name"]):
+                self.assertEqual(may_return(case["defers"], case["partitions"]), case["expect"])
 
     def test_statements(self) -> None:
         self.assertEqual(OBSERVE.replace("%s", "$1").splitlines(), TABLE["observe"])

@@ -24,6 +24,7 @@ use crate::consumer::handling::scheduler::Batches;
 use crate::consumer::stop::Stop;
 use crate::consumer::telemetry::counters::ConsumerMetrics;
 use crate::consumer::telemetry::status::{Health, NotReady, Problem};
+use crate::consumer::watchdog::judge::may_return;
 use crate::consumer::{REQUEST_TIMEOUT, Settings};
 
 /// Applications filter on this target, so it does not follow the module's path.
@@ -62,18 +63,19 @@ impl Intake {
     async fn consume(&self) {
         let mut inheritance = Inheritance {
             workers: Workers::new(Arc::clone(&self.metrics)),
-            handover: Handover::new(self.database_timeout, self.queue.has_partitions()),
+            handover: Handover::new(self.database_timeout, self.queue.has_partitions(), self.defers),
             blocked: None,
         };
         let mut last_logged = String::new();
         let mut outages = 0;
-        let mut has_resigned = false;
+        let mut is_returning = false;
         loop {
-            // After a resignation, the loop returns at once if the queue has no other consumer.
-            let Some((end, has_acknowledged)) = self.run_session(&mut inheritance, has_resigned).await else {
+            // After a resignation, the loop may return at once if the queue has no other consumer.
+            let Some((end, has_acknowledged)) = self.run_session(&mut inheritance, is_returning).await else {
                 break;
             };
-            has_resigned = matches!(end, End::Resigned(_));
+            is_returning =
+                matches!(end, End::Resigned(_)) && may_return(self.defers, self.queue.has_partitions());
             if has_acknowledged {
                 outages = 0;
                 last_logged.clear();
@@ -86,7 +88,7 @@ impl Intake {
             self.health.set_subscription(Some(&outage));
             outages += 1;
             let pause = match outage.reason {
-                _ if has_resigned => DEPARTURE,
+                _ if is_returning => DEPARTURE,
                 NotReady::Database => Retry::default().delay(outages).min(LONGEST_PAUSE),
                 _ => Retry::default().delay(outages),
             };
@@ -100,7 +102,7 @@ impl Intake {
             }
             let wait = async {
                 // The database may be silent, and a queue without a consumer must not wait for it.
-                if !has_resigned {
+                if !is_returning {
                     self.liveness.cancel_notes(|id| inheritance.workers.has_returned(id)).await;
                 }
                 sleep(pause).await;
@@ -175,7 +177,7 @@ impl Intake {
             already_done = self.readiness.finish_blocked(&tasks, workers, blocked).await?;
             self.readiness.wait_for_worker(workers).await;
         }
-        let link = Link::open(&connection, &self.queue, if_unattended).await?;
+        let link = Link::open(&connection, &self.queue, if_unattended, self.defers).await?;
         let backlog = Backlog::new(&self.settings, self.batches, &self.health, tasks);
         let probe = IdleProbe::new(&self.liveness, self.defers);
         Ok(Session::new(&self.settings, &self.health, link, backlog, inheritance, already_done, probe))

@@ -21,6 +21,10 @@ pub(crate) struct Link {
     /// Pass each item to [`check_event`].
     pub(crate) events: BoxStream<'static, lapin::Event>,
     pub(crate) subscription: Subscription,
+    /// Whether the consumer has `retry_for`.
+    defers: bool,
+    /// Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue.
+    is_uncounted: bool,
 }
 
 impl Link {
@@ -29,22 +33,29 @@ impl Link {
         connection: &Arc<Connection>,
         queue: &Queue,
         if_unattended: bool,
+        defers: bool,
     ) -> Result<Self, Problem> {
         let events = connection.events_listener().boxed();
         let subscription = queue.prepare(connection).await?;
         if if_unattended && subscription.count_consumers(connection).await != Some(0) {
             return Err(Problem::new(NotReady::Database, LEFT));
         }
-        Ok(Self { connection: Arc::clone(connection), events, subscription })
+        Ok(Self { connection: Arc::clone(connection), events, subscription, defers, is_uncounted: false })
     }
 
     pub(crate) async fn subscribe(&mut self) -> Result<(), Problem> {
-        broker_step(self.subscription.start(&self.connection)).await
+        // Only a loop without `retry_for` needs to know whether it is counted.
+        let before = if self.defers { 0 } else { self.count_consumers().await.unwrap_or(0) };
+        broker_step(self.subscription.start(&self.connection)).await?;
+        self.is_uncounted = before > 0 && self.count_consumers().await == Some(before);
+        Ok(())
     }
 
     /// Returns how many loops are subscribed, or `None` if the broker does not tell.
     pub(crate) fn count_consumers(&self) -> impl Future<Output = Option<u32>> + use<'_> {
-        self.subscription.count_consumers(&self.connection)
+        let is_uncounted = self.is_uncounted;
+        let with_this_loop = move |count: u32| count + u32::from(is_uncounted && count > 0);
+        self.subscription.count_consumers(&self.connection).map(move |count| count.map(with_this_loop))
     }
 
     /// Acknowledges what is settled and closes the connection. This needs a timeout, because a resource alarm

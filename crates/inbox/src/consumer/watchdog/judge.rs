@@ -68,6 +68,10 @@ pub(crate) struct Peers {
     pub(crate) redelivered_ago: Duration,
     /// Whether the queue has partitions, which have no delivery limit.
     pub(crate) partitions: bool,
+    /// Whether the loops have `retry_for`.
+    pub(crate) defers: bool,
+    /// Whether the broker shows no consumer besides this loop.
+    pub(crate) alone: bool,
 }
 
 /// A handler or a commit is aborted only if the server has shown that no answer will come.
@@ -116,11 +120,21 @@ pub(crate) fn is_overdue(unable: Duration, deadline: Duration, holds: bool) -> b
 /// Whether a loop that has been unable to work for so long gives up its subscription.
 pub(crate) fn must_resign(unable: Duration, deadline: Duration, holds: bool, peers: Peers) -> bool {
     // A message that arrives this late was probably given up in the same outage, by this loop or another.
+    // With `retry_for`, that does not apply to a standby that was about to leave.
+    let late = deadline + if peers.defers { HEAD_START / 2 } else { Duration::ZERO };
     let was_passed_on =
-        unable.saturating_sub(peers.redelivered_ago) >= deadline && peers.redelivered_ago <= peers.joined_ago;
+        unable.saturating_sub(peers.redelivered_ago) >= late && peers.redelivered_ago <= peers.joined_ago;
     // An idle loop that has subscribed during the outage is there because nobody else was.
-    let must_stay = if holds { was_passed_on && !peers.partitions } else { peers.joined_ago < unable };
+    let is_last = peers.joined_ago < unable || (peers.alone && !peers.defers);
+    let must_stay = if holds { was_passed_on && !peers.partitions } else { is_last };
     is_overdue(unable.min(peers.joined_ago), deadline, holds) && !must_stay
+}
+
+/// Whether a loop that has left, and still cannot work, returns to a queue that has no consumer.
+///
+/// It would then keep its messages, and so block a standby that recovers first. Only partitions move on.
+pub(crate) fn may_return(defers: bool, partitions: bool) -> bool {
+    !defers || partitions
 }
 
 #[cfg(test)]
@@ -154,6 +168,14 @@ mod tests {
     }
 
     #[test]
+    fn a_loop_returns_only_where_it_may() {
+        for case in cases("return") {
+            let returns = may_return(case["defers"] == true, case["partitions"] == true);
+            assert_eq!(case["expect"], returns, "{}", case["name"]);
+        }
+    }
+
+    #[test]
     fn a_loop_resigns_in_time() {
         for case in cases("resign") {
             let seconds = |name| field(&case, name).map_or(Duration::MAX, Duration::from_secs);
@@ -161,6 +183,8 @@ mod tests {
                 joined_ago: seconds("joined_ago_s"),
                 redelivered_ago: seconds("redelivered_ago_s"),
                 partitions: case["partitions"] == true,
+                defers: case["defers"] == true,
+                alone: case["alone"] == true,
             };
             let resigns =
                 must_resign(seconds("unable_s"), Duration::from_secs(35), case["holds"] == true, peers);

@@ -9,6 +9,7 @@ use testenv::Direction;
 use testenv::consumer::{Message, Queue, Value, publish};
 use tokio::time::sleep;
 
+use super::standby::{cut_off, start};
 use crate::env::{TestEnv, aggregate, alone, message, typed};
 use crate::loops::{Consumer, DEADLINE, SHORT_TIMEOUT, Subject};
 use crate::remote_service::RemoteService;
@@ -113,17 +114,10 @@ pub(super) async fn a_replica_without_its_database_gives_up_its_partitions(subje
 pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject) -> Result<()> {
     let arguments = [("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(1))];
     let env = TestEnv::with_queue(&arguments).await?;
-    let start = async || {
-        let replica =
-            subject.parking().start_with(&env, |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await?;
-        replica.wait_status("ready").await?;
-        anyhow::Ok(replica)
-    };
-    let (active, standby) = (start().await?, start().await?);
-    for replica in [&standby, &active] {
-        replica.database.refuse().await?;
-        replica.database.cut().await?;
-    }
+    let active = start(subject.parking(), &env).await?;
+    let standby = start(subject.parking(), &env).await?;
+    cut_off(&standby).await?;
+    cut_off(&active).await?;
     env.send([message("E-1")]).await?;
     active.wait_status("database").await?;
     // A loop with messages leaves 10 to 12 seconds after its deadline. This is time enough to do so twice.
@@ -140,19 +134,25 @@ pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject
     env.expect_no_failure().await
 }
 
-/// Every replica holds messages, and each that leaves passes its own to the others.
 pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Subject) -> Result<()> {
+    cut_off_competing_replicas(subject.parking()).await
+}
+
+pub(super) async fn an_outage_of_competing_replicas_with_retry_for_loses_no_message(
+    subject: Subject,
+) -> Result<()> {
+    cut_off_competing_replicas(subject.deferring()).await
+}
+
+/// Every replica holds messages, and each that leaves passes its own to the others.
+async fn cut_off_competing_replicas(subject: Subject) -> Result<()> {
     let env = TestEnv::with_queue(&[("x-delivery-limit", Value::Int(3))]).await?;
     let mut replicas = Vec::new();
     for _ in 0..4 {
-        let replica = subject.parking().with_workers(2);
-        let replica = replica.start_with(&env, |it| it.statement_timeout = Some(SHORT_TIMEOUT)).await?;
-        replica.wait_status("ready").await?;
-        replicas.push(replica);
+        replicas.push(start(subject.with_workers(2), &env).await?);
     }
     for replica in &replicas {
-        replica.database.refuse().await?;
-        replica.database.cut().await?;
+        cut_off(replica).await?;
     }
     env.send((0..60).map(|number| alone(&format!("E-{number}"), "placed", "{}"))).await?;
     // This is time enough for each replica to leave in turn.
@@ -162,7 +162,7 @@ pub(super) async fn an_outage_of_competing_replicas_loses_no_message(subject: Su
         connections += replica.broker.connections().await?;
         replica.database.accept().await?;
     }
-    ensure!(connections > 0, "the queue has no consumer");
+    ensure!(connections > 0 || subject.mode.defers, "the queue has no consumer");
     env.wait_handled(60).await?;
     env.expect_no_failure().await
 }

@@ -16,6 +16,7 @@ mod released;
 mod replicas;
 mod round_trips;
 mod sessions;
+mod standby;
 mod status;
 mod synchronous_commit;
 mod verdicts;
@@ -98,7 +99,12 @@ side_by_side! {
     handover::a_replica_without_its_database_gives_up_its_partitions,
     handover::an_outage_of_all_replicas_uses_one_delivery,
     handover::an_outage_of_competing_replicas_loses_no_message,
+    handover::an_outage_of_competing_replicas_with_retry_for_loses_no_message,
     handover::a_loop_subscribes_again_beside_a_running_call,
+    standby::a_standby_that_recovers_first_takes_over,
+    standby::the_last_idle_consumer_keeps_its_queue,
+    standby::an_idle_standby_without_its_database_leaves,
+    standby::a_long_outage_blocks_no_standby_and_deletes_no_queue,
     healthy::short_statements_through_a_full_pooler_run_once,
     healthy::slow_phases_run_once,
     healthy::a_busy_process_runs_each_handler_once,

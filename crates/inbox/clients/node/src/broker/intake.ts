@@ -10,6 +10,7 @@ import type { Runner } from '../handling/runner';
 import { Scheduler, type SchedulerOptions } from '../handling/scheduler';
 import { describe } from '../model/errors';
 import type { Health } from '../telemetry/status';
+import { mayReturn } from '../watchdog/judge';
 import { CrowdedError } from '../watchdog/watch';
 import { Handover } from './handover';
 import type { CountConsumers, Queue } from './queue';
@@ -45,6 +46,7 @@ export class Delivery extends Job {
 export class Intake<T> {
   private readonly scheduler: Scheduler<Delivery>;
   private readonly handover: Handover;
+  private readonly defers: boolean;
   /** The current subscription, and the function that ends it. */
   private subscription?: Subscription;
   private end?: (reason: unknown) => void;
@@ -63,7 +65,9 @@ export class Intake<T> {
     private readonly options: SchedulerOptions & { retryForMs?: number; signal?: AbortSignal },
   ) {
     this.scheduler = new Scheduler(options);
-    this.handover = new Handover(health, runner.calls.watchdog.deadlineMs, Boolean(queue.partitions));
+    this.defers = Boolean(runner.deferrals);
+    const { deadlineMs } = runner.calls.watchdog;
+    this.handover = new Handover(health, deadlineMs, Boolean(queue.partitions), this.defers);
   }
 
   /** Returns after a shutdown, when no worker is busy. */
@@ -120,9 +124,11 @@ export class Intake<T> {
       let problem: 'database' | 'broker' = 'database';
       try {
         // Only leaving shows whether the queue has another consumer.
-        await (hasResigned ? sleep(DEPARTURE_MS, undefined, { signal }) : this.prepare());
+        const ifUnattended = hasResigned && mayReturn(this.defers, Boolean(this.queue.partitions));
+        if (hasResigned) await sleep(DEPARTURE_MS, undefined, { signal });
+        if (!ifUnattended) await this.prepare();
         problem = 'broker';
-        await this.subscribe(hasResigned);
+        await this.subscribe(ifUnattended);
         hasResigned = false;
       } catch (error) {
         signal?.throwIfAborted();
@@ -173,7 +179,8 @@ export class Intake<T> {
       else if (!this.subscription) early.push(item);
       else if (!ended) this.accept(item);
     };
-    await this.queue.subscribe(this.runner.reporter, ifUnattended, receive, async (subscription, count) => {
+    const mode = { ifUnattended, defers: this.defers };
+    await this.queue.subscribe(this.runner.reporter, mode, receive, async (subscription, count) => {
       if (ended || this.options.signal?.aborted) throw ended ?? this.options.signal?.reason;
       [this.subscription, this.end, this.probeAt] = [subscription, end, performance.now() + PROBE_MS];
       health.clear('broker');
@@ -196,7 +203,7 @@ export class Intake<T> {
 
   private async supervise(count: CountConsumers, end: (reason: unknown) => void): Promise<void> {
     // With `retryForMs`, the search for retries reveals an outage.
-    const isIdle = !this.runner.deferrals && this.scheduler.jobs.size === 0 && !this.options.signal?.aborted;
+    const isIdle = !this.defers && this.scheduler.jobs.size === 0 && !this.options.signal?.aborted;
     if (isIdle && performance.now() >= this.probeAt) {
       this.probing ??= this.runner.probe().then(() => {
         [this.probing, this.probeAt] = [undefined, performance.now() + PROBE_MS];

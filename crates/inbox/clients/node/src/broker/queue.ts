@@ -59,7 +59,7 @@ export class Queue {
   /** Subscribes until `use` ends. With `ifUnattended`, it does nothing unless the queue has no consumer. */
   subscribe(
     log: Log,
-    ifUnattended: boolean,
+    { ifUnattended, defers }: { ifUnattended: boolean; defers: boolean },
     receive: Receiver,
     use: (subscription: Subscription, count: CountConsumers) => Promise<void>,
   ): Promise<void> {
@@ -70,11 +70,18 @@ export class Queue {
       connection.on('close', onClose);
       let subscription: Subscription | undefined;
       try {
+        // Only a loop without `retryForMs` needs to know whether it is counted.
+        const before = defers ? null : await count();
         subscription = await within(
           SETUP_MS + 1000 * (this.partitions ?? 0),
           this.start(connection, log, receive),
         );
-        await use(subscription, count);
+        // A standby of a quorum queue does not raise the number of consumers.
+        const isUncounted = Boolean(before) && (await count()) === before;
+        await use(subscription, async () => {
+          const consumers = await count();
+          return consumers && isUncounted ? consumers + 1 : consumers;
+        });
       } finally {
         connection.off('close', onClose);
         await subscription?.close();

@@ -27,9 +27,10 @@ class ResignedError(LeftError):
 
 
 class Handover:
-    def __init__(self, deadline: float, partitions: bool) -> None:
+    def __init__(self, deadline: float, partitions: bool, defers: bool) -> None:
         self._deadline = deadline
         self._partitions = partitions
+        self._defers = defers
         self._joined_at = -math.inf
         self._redelivered_at = -math.inf
         #: The last count of the other consumers in this outage.
@@ -60,7 +61,8 @@ class Handover:
         if others is not None and self._others is not None and others > self._others:
             self.note_joined()
         self._others, now = others, time.monotonic()
-        peers = Peers(now - self._joined_at, now - self._redelivered_at, self._partitions)
+        times = now - self._joined_at, now - self._redelivered_at
+        peers = Peers(*times, self._partitions, self._defers, alone=others == 0)
         if must_resign(status._unable_for(), self._deadline, holds(), peers):
             self.note_joined()  # The loop may return at once, if the queue has no other consumer.
             raise ResignedError(f"{LEFT}: {status.detail}")

@@ -9,6 +9,7 @@ from .._handling.backoff import Outage
 from .._handling.job import Job
 from .._handling.runner import Runner
 from .._handling.scheduler import Scheduler
+from .._watchdog.judge import may_return
 from .handover import Handover, ResignedError
 from .subscription import Queue, Subscription
 
@@ -43,7 +44,8 @@ class Intake:
         self._scheduler = scheduler
         self._outage = outage
         self._post = post
-        self._handover = Handover(runner.calls.watchdog.deadline, queue.partitions.exist)
+        self._defers = runner.store.in_order
+        self._handover = Handover(runner.calls.watchdog.deadline, queue.partitions.exist, self._defers)
         self.subscription: Subscription | None = None
         self._in_chore = False
         self._subscribe_at = 0.0
@@ -58,7 +60,7 @@ class Intake:
             return taken
         if not self.subscription and self._scheduler.can_subscribe:
             chore, due = self._subscribe, self._subscribe_at
-        elif self.subscription and not self._scheduler.jobs and not self._runner.store.in_order:
+        elif self.subscription and not self._scheduler.jobs and not self._defers:
             # With `retry_for`, the search for retries reveals an outage.
             chore, due = self._probe, self._probe_at
         else:
@@ -110,6 +112,7 @@ class Intake:
             status,
             lambda count: self._handover.check(status, lambda: self._scheduler.holds, count),
             if_unattended,
+            self._defers,
         )
 
     def _receive(self, item: Job | Exception) -> None:
@@ -121,7 +124,7 @@ class Intake:
         self.subscription = None
         self._scheduler.end_subscription()
         self._retry_after(item)
-        if isinstance(item, ResignedError):
+        if isinstance(item, ResignedError) and may_return(self._defers, self._queue.partitions.exist):
             # Only leaving shows whether the queue has another consumer.
             self._open(if_unattended=True)
 

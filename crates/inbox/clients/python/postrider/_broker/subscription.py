@@ -120,9 +120,13 @@ class Subscription:
         status: Status,
         check: Callable[[Callable[[], int | None]], None],
         if_unattended: bool,
+        defers: bool,
     ) -> None:
         self._check = check
         self._if_unattended = if_unattended
+        self._defers = defers
+        #: Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue.
+        self._is_uncounted = False
         self._acknowledgements = Acknowledgements(queue.prefetch, spare)
         self._lock = threading.Lock()
         self._queue = queue
@@ -211,6 +215,8 @@ class Subscription:
         partitions.check(connection)
         self._channel = channel = connection.channel()
         channel.basic_qos(prefetch_count=self._queue.prefetch)
+        # Only a loop without `retry_for` needs to know whether it is counted.
+        before = None if self._defers else partitions.count_consumers(connection)
         try:
             for name, priority in partitions.subscriptions.items():
                 channel.basic_consume(name, on_message, arguments=arguments | priority)
@@ -220,6 +226,7 @@ class Subscription:
             if error.reply_code == NOT_FOUND:
                 partitions.explain_missing(connection)
             raise
+        self._is_uncounted = bool(before) and partitions.count_consumers(connection) == before
         connection._impl.ioloop.remove_timeout(deadline)
         self._status._clear(SUBSCRIPTION)
         while not self._closing.is_set():
@@ -240,7 +247,7 @@ class Subscription:
         count = self._queue.partitions.count_consumers(connection)
         connection._impl.ioloop.remove_timeout(deadline)
         connection.process_data_events()  # The messages of a consumer that has just left may have arrived.
-        return count
+        return count + 1 if count and self._is_uncounted else count
 
 
 def _start_deadline(connection: pika.BlockingConnection, seconds: float = _DEADLINE) -> Any:

@@ -28,13 +28,15 @@ final class Intake {
     private final Scheduler jobs;
     private final Handover handover;
     private final Outage outage;
-    private final boolean probes;
+    private final boolean defers;
     private final AtomicBoolean isSubscribing = new AtomicBoolean();
     private final AtomicBoolean isProbing = new AtomicBoolean();
     private volatile Subscription subscription;
     private volatile long subscribeAt = System.nanoTime();
     private volatile long probeAt;
     private volatile boolean isClosed;
+    /** Whether subscribing has not raised the number of consumers, as with a standby of a quorum queue. */
+    private volatile boolean isUncounted;
 
     Intake(Runner runner, Options options, Broker broker, Queues queues, Scheduler jobs) {
         this.runner = runner;
@@ -42,19 +44,19 @@ final class Intake {
         this.broker = broker;
         this.queues = queues;
         this.jobs = jobs;
-        this.handover = new Handover(health, options.deadline(), queues.hasPartitions());
+        this.handover = new Handover(health, options.deadline(), queues.hasPartitions(), options.defers());
         this.outage = new Outage("cannot consume from " + queues.name);
-        this.probes = !options.defers(); // With retryFor, the search for retries reveals an outage.
+        this.defers = options.defers();
         postponeProbe();
     }
 
-    /** Subscribes or probes the database, if that is due. */
+    /** Subscribes or probes the database, if that is due. With retryFor, the search for retries is the probe. */
     void doChores() throws InterruptedException {
         if (subscription == null) {
             if (isDue(subscribeAt) && jobs.canSubscribe() && isSubscribing.compareAndSet(false, true)) {
                 subscribe();
             }
-        } else if (probes && isDue(probeAt) && jobs.isEmpty() && isProbing.compareAndSet(false, true)) {
+        } else if (!defers && isDue(probeAt) && jobs.isEmpty() && isProbing.compareAndSet(false, true)) {
             try {
                 runner.probe();
             } finally {
@@ -111,7 +113,7 @@ final class Intake {
     /** Follows a resignation, because only leaving shows whether the queue has another consumer. */
     private void subscribeIfUnattended() {
         try {
-            if (!isClosed) {
+            if (!isClosed && Judge.mayReturn(defers, queues.hasPartitions())) {
                 open(true);
             }
         } catch (IOException | TimeoutException | ShutdownSignalException error) {
@@ -128,7 +130,10 @@ final class Intake {
             if (ifUnattended && !Integer.valueOf(0).equals(queues.countConsumers(connection))) {
                 return;
             }
+            // Only a loop without retryFor needs to know whether it is counted.
+            var before = defers ? null : queues.countConsumers(connection);
             opened = queues.subscribe(connection, jobs, handover::noteRedelivery);
+            isUncounted = before != null && before > 0 && before.equals(queues.countConsumers(connection));
         } finally {
             if (opened == null) {
                 connection.abort(Broker.CLOSE_TIMEOUT_MILLIS);
@@ -159,7 +164,7 @@ final class Intake {
             if (isClosed || current.endReason() != null) {
                 return;
             }
-            if (handover.mustResign(jobs::holds, () -> queues.countConsumers(current.connection()))
+            if (handover.mustResign(jobs::holds, () -> countConsumers(current))
                     && isSubscribing.compareAndSet(false, true)) {
                 current.flush();
                 current.end(LEFT);
@@ -168,6 +173,12 @@ final class Intake {
                 supervise(current);
             }
         });
+    }
+
+    /** Returns how many loops are subscribed, including this one, or null if RabbitMQ does not tell. */
+    private Integer countConsumers(Subscription current) {
+        var count = queues.countConsumers(current.connection());
+        return count != null && count > 0 && isUncounted ? Integer.valueOf(count + 1) : count;
     }
 
     private void retryAfter(String reason, String detail) {
