@@ -123,6 +123,14 @@ async fn suggest_owner(
     planned: &Planned,
     command: &str,
 ) -> Result<FatalProblem, Error> {
+    if let Some(owner) = owner_without_create(admin, planned).await? {
+        problem.why = format!(
+            "new objects go to {owner}, which owns the existing functions but lacks CREATE on the schema postrider; \
+             run the grant as the schema's owner"
+        );
+        problem.cure = vec![format!("grant create on schema postrider to {owner}"), command.to_owned()];
+        return Ok(problem);
+    }
     let (objects, owners) = match &planned.needs {
         Needs::Database | Needs::Replication => return Ok(problem),
         Needs::Role(statement) => return explain_refused_role(admin, problem, statement).await,
@@ -148,6 +156,17 @@ async fn suggest_owner(
     );
     problem.cure = vec![command.to_owned()];
     Ok(problem)
+}
+
+/// Returns the quoted name of the role to which a step gives its object, if the user is a member of that role and it
+/// lacks `CREATE` on the schema. Only a superuser can give an object to such a role.
+async fn owner_without_create<'a>(admin: &Admin, planned: &'a Planned) -> Result<Option<&'a str>, Error> {
+    let transfer = planned.sql.lines().find_map(|line| line.strip_prefix("alter ")?.split_once(" owner to "));
+    let Some((_, owner)) = transfer else { return Ok(None) };
+    let owner = owner.trim_end_matches(';');
+    let lacks_create = "select from pg_roles where quote_ident(rolname) = $1
+        and pg_has_role(oid, 'usage') and not has_schema_privilege(oid, 'postrider', 'create')";
+    Ok(admin.exists("look up privileges", Operation::Create, lacks_create, &[owner]).await?.then_some(owner))
 }
 
 /// A query that lists the owners of these tables.

@@ -1,4 +1,4 @@
-//! An ordinary role has installed a release, and a superuser upgrades it.
+//! An ordinary role has installed a release, and a superuser or a member of that role upgrades it.
 
 use std::path::Path;
 
@@ -95,6 +95,27 @@ async fn the_inbox_keeps_an_owner_that_differs_from_that_of_the_relay() -> Resul
     assert_eq!(env.text(OWNERS).await?, r#""Shop owner", billing"#);
     env.execute(DEFER).await?;
     assert_eq!(findings(&env, "PR-150").await?, [Value::Null; 0]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_is_told_the_grant_that_the_owner_lacks() -> Result<()> {
+    let server = start().await?;
+    let env = install(&server, "4fbec4a7/database.dump").await?;
+    env.execute(
+        r#"create role deployer login password 'secret' in role "Shop owner";
+        alter schema postrider owner to deployer; grant usage on schema postrider to "Shop owner""#,
+    )
+    .await?;
+    let member = env.admin.clone().set("postgres.url", env.scope.postgres_url("deployer", "secret"));
+    let grant = r#"grant create on schema postrider to "Shop owner""#;
+    let (_, error) = expect(&member, "init --inbox", 1).await?;
+    assert!(error.contains(grant), "{error}");
+
+    env.execute(grant).await?;
+    expect(&member, "init --inbox", 0).await?;
+    assert_eq!(env.text(OWNERS).await?, r#""Shop owner""#);
+    env.execute(DEFER).await?;
     Ok(())
 }
 
