@@ -51,6 +51,7 @@ jobs:
           if-no-files-found: error
 
   image:
+    needs: build
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -70,21 +71,41 @@ jobs:
           # Compose names each image after the project and the service.
           docker tag "postrider:$version" postrider-init
           docker tag "postrider:$version" postrider-postrider
-      - name: Start compose.yaml and deliver one event
+      - uses: actions/download-artifact@v5
+        with:
+          name: postrider-${{ runner.arch }}
+          path: target/dist
+      - name: Deliver one event with the image, and one with the Debian package
         timeout-minutes: 10
         env:
           COMPOSE_FILE: crates/postrider/dist/compose.yaml
         run: |
-          trap 'docker compose logs; docker compose down --volumes' EXIT
+          trap 'docker compose logs; sudo journalctl --unit postrider; docker compose down --volumes' EXIT
+          deliver() {
+            docker compose exec -T rabbitmq rabbitmqctl purge_queue -p shop events
+            wait_for_messages 0
+            docker compose exec -T postgres psql -U postgres shop -c "select postrider.emit('order', '42', 'placed', '{}')"
+            wait_for_messages 1
+          }
+          wait_for_messages() {
+            for _ in $(seq 30); do
+              queues=$(docker compose exec -T rabbitmq rabbitmqctl list_queues --silent -p shop name messages)
+              [ "$queues" != $'events\t'"$1" ] || return 0
+              sleep 2
+            done
+            echo "expected $1 messages in the queue events, found: $queues"
+            return 1
+          }
           docker compose up --detach --no-build
-          docker compose exec -T postgres psql -U postgres shop -c "select postrider.emit('order', '42', 'placed', '{}')"
-          for _ in $(seq 30); do
-            queues=$(docker compose exec -T rabbitmq rabbitmqctl list_queues --silent -p shop name messages)
-            [ "$queues" != $'events\t1' ] || exit 0
-            sleep 2
-          done
-          echo "expected one message in the queue events, found: $queues"
-          exit 1
+          deliver
+          docker compose stop postrider
+
+          sudo apt-get install --yes ./target/dist/postrider_*.deb
+          # The package contains the static binary that is also published by itself.
+          cmp /usr/bin/postrider target/dist/postrider-*-linux-musl
+          sudo sed -i -E 's/^# (url = .*):PASSWORD@[a-z.]+/\1:relay@localhost/' /etc/postrider/postrider.toml
+          sudo systemctl start postrider
+          deliver
       - uses: actions/upload-artifact@v4
         with:
           name: postrider-image-${{ runner.arch }}

@@ -13,9 +13,10 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && strip --strip-all -o /usr/bin/postrider target/release-lto/postrider
 
 # The C library and the certificates of public authorities; the user is 65532.
-FROM gcr.io/distroless/cc-debian12:nonroot
+FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /usr/bin/postrider /usr/bin/postrider
 COPY sql /usr/share/postrider/sql
+COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/postrider/
 # Listen on all of the container's interfaces, so that the port can be published.
 ENV POSTRIDER_HTTP_LISTEN=0.0.0.0:9465
 EXPOSE 9465

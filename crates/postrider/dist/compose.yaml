@@ -68,6 +68,8 @@ services:
   postrider:
     <<: *relay
     restart: unless-stopped
+    # More than limits.drain_timeout_ms.
+    stop_grace_period: 30s
     environment:
       POSTRIDER_POSTGRES_URL: postgres://postrider_relay:relay@postgres/shop
       POSTRIDER_RABBITMQ_URL: amqp://relay:relay@rabbitmq/shop

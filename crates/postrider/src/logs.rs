@@ -18,6 +18,7 @@ use tracing_subscriber::{Layer, registry};
 
 use crate::config::{Log, LogFormat};
 use crate::logs::recent::Recent;
+use crate::output;
 use crate::output::progress::Stderr;
 
 /// Installs the global subscriber. Returns the buffer of recent warnings and errors, which ignores
@@ -30,6 +31,15 @@ pub(crate) fn init(log: &Log) -> Recent {
         if is_journal() { layer(log, Journal, false).boxed() } else { layer(log, || Stderr, true).boxed() };
     registry().with(lines).with(kept).try_init().expect("the log is set up once");
     recent
+}
+
+/// Prints the error that ends the program, which can occur before [`init`]. The journal stores it as an error.
+pub(crate) fn report_failure(message: &str) {
+    if is_journal() {
+        output::print_stderr(&format!("<3>postrider: {}", message.trim_end().replace('\n', "\n<3>")));
+    } else {
+        output::notice(message);
+    }
 }
 
 /// Whether stderr is connected to the systemd journal; see `$JOURNAL_STREAM` in systemd.exec(5).

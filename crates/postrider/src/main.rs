@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     assert!(ring.is_ok(), "the provider is installed once");
 
     start(Cli::parse()).unwrap_or_else(|error| {
-        output::notice(&match error.downcast_ref() {
+        logs::report_failure(&match error.downcast_ref() {
             // A fatal problem already includes its cause and its fix.
             Some(Error::Stop(problem)) => problem.to_string(),
             Some(Error::Standby { .. } | Error::Outage(_)) | None => format!("failed to {error:#}"),

@@ -2,6 +2,7 @@
 
 mod binary;
 mod libraries;
+mod manual;
 mod package;
 mod tools;
 

@@ -222,7 +222,10 @@ fn relation(table: &TableName) -> relay::RelationName {
 }
 
 fn missing(key: &str, variable: &str) -> ConfigError {
-    ConfigError(format!("find {key}: it has no default; set {variable}, or {key} in the configuration file"))
+    ConfigError(format!(
+        "find {key}: it has no default; set {variable}, or {key} in the configuration file. A file is read only if \
+         --config or POSTRIDER_CONFIG names it; for the Debian package, pass --config /etc/postrider/postrider.toml"
+    ))
 }
 
 /// Fails if a configured feature cannot work with the polling source.

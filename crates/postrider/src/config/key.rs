@@ -32,7 +32,8 @@ pub(crate) enum DefaultValue {
 pub(crate) enum ValueType {
     /// A string that `check` accepts. `expected` describes the syntax in error messages.
     Text { expected: &'static str, check: fn(&str) -> Result<(), String> },
-    /// Like `Text`, but never quoted in an error, because it may contain a password.
+    /// Like `Text`, but never quoted in an error, because it may contain a password. Only [`Key::check_urls`]
+    /// calls `check`.
     Url { expected: &'static str, check: fn(&str) -> Result<(), String> },
     /// A value of a column, which is kept as text. In TOML, an integer or a boolean needs no quotes.
     ColumnValue,
@@ -90,6 +91,18 @@ impl Key {
         }
     }
 
+    /// Checks the URLs in a parsed value. This is a separate step, because it opens the files that they name.
+    pub(super) fn check_urls(&self, value: Value) -> Result<Value, String> {
+        if let ValueType::Url { check, .. } = self.value_type {
+            let urls = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
+            urls.iter()
+                .filter_map(Value::as_str)
+                .try_for_each(check)
+                .map_err(|problem| self.explain(&problem, ""))?;
+        }
+        Ok(value)
+    }
+
     fn explain(&self, problem: &str, shown: &str) -> String {
         let expected = self.value_type.expected();
         let got = if self.secret() { String::new() } else { format!(", got {shown}") };
@@ -120,10 +133,8 @@ impl ValueType {
             {
                 Err("it contains a NUL character".to_owned())
             }
-            ValueType::Text { check, .. } | ValueType::Url { check, .. } => {
-                check(text).map(|()| Value::String(text.to_owned()))
-            }
-            ValueType::ColumnValue => Ok(Value::String(text.to_owned())),
+            ValueType::Text { check, .. } => check(text).map(|()| Value::String(text.to_owned())),
+            ValueType::Url { .. } | ValueType::ColumnValue => Ok(Value::String(text.to_owned())),
             ValueType::Integer { min, max } => match text.trim().parse() {
                 Ok(number) if (*min..=*max).contains(&number) => Ok(Value::Integer(number)),
                 _ => Err(String::new()),
@@ -224,7 +235,8 @@ mod tests {
                 Err("its scheme is \"http\", expected amqp or amqps; expected amqp:// or amqps:// URLs"),
             ),
         ] {
-            let value = key(path).parse_text(text).map(|value| value.to_string());
+            let value = key(path).parse_text(text).and_then(|value| key(path).check_urls(value));
+            let value = value.map(|value| value.to_string());
             assert_eq!(value, read.map(str::to_owned).map_err(str::to_owned), "{path}={text}");
         }
     }

@@ -63,6 +63,7 @@ impl Sources {
         for setting in &self.set {
             read_set(setting, &mut values)?;
         }
+        check_urls(&mut values)?;
         apply_presets(&mut values);
         limit_extra_lanes(&mut values);
         let mut config = to_config(&values);
@@ -73,6 +74,16 @@ impl Sources {
         mask(&mut values);
         Ok(Loaded { config, values, routes, warnings })
     }
+}
+
+/// Checks the URLs that are in effect. One that has been overridden may name files that only a service can open.
+fn check_urls(values: &mut Values) -> Result<(), ConfigError> {
+    for key in KEYS.iter().filter(|key| key.secret()) {
+        if let Some((value, origin)) = values.remove(&key.path()) {
+            insert(key, key.check_urls(value), origin, values)?;
+        }
+    }
+    Ok(())
 }
 
 /// Masks the passwords in all URLs, so that the values can be displayed.

@@ -9,7 +9,7 @@ use xtask::workspace;
 
 use super::binary::{Binary, PROFILE};
 use super::tools::Tools;
-use super::{output, run_verbose};
+use super::{manual, output, run_verbose};
 
 const MANIFEST: &str = "crates/postrider/Cargo.toml";
 const MAINTAINER: &str = "The Postrider authors <maintainers@postrider.invalid>";
@@ -25,9 +25,10 @@ pub(super) fn debian(root: &Path, binary: &Binary, tools: &Tools, out: &Path) ->
     Ok(printed.lines().map(PathBuf::from).collect())
 }
 
-/// Generates the man pages, shell completions, example configuration and changelog.
+/// Generates the manual, man pages, shell completions, example configuration and changelog.
 fn generate_files(root: &Path, binary: &Binary) -> Result<()> {
     let parts = binary.stripped.parent().context("find the folder of the parts")?;
+    manual::copy(root, &parts.join("manual"))?;
     let man = parts.join("man");
     if man.exists() {
         fs::remove_dir_all(&man).context("remove the old man pages")?;

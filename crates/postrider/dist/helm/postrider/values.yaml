@@ -19,7 +19,7 @@ defaults:
   # "wal" or "polling", passed to the init job. Empty keeps the database's source, which is "wal" at first.
   source: ""
 
-  # The sections and keys of postrider.toml. The chart sets http.listen.
+  # The sections and keys of postrider.toml. http.listen is "0.0.0.0:9465"; set it to "[::]:9465" for IPv6.
   config:
     limits:
       # Store up to 1 GiB of events in PostgreSQL when a busy aggregate or a full queue would stop the others.

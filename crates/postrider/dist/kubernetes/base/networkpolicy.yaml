@@ -27,3 +27,8 @@ spec:
         - port: 5432
         - port: 5671
         - port: 5672
+    # RabbitMQ's management API with and without TLS, and traces over OTLP/HTTP.
+    - ports:
+        - port: 15671
+        - port: 15672
+        - port: 4318

@@ -82,6 +82,63 @@ fn unit_refers_to_installed_files() {
 }
 
 #[test]
+fn the_template_differs_from_the_unit_only_in_its_folder() {
+    let settings = |path: &str| {
+        let unit = fs::read_to_string(path).expect("read the unit");
+        let lines = unit.lines().filter(|line| !line.starts_with('#') && !line.starts_with("Description="));
+        lines.collect::<Vec<_>>().join("\n")
+    };
+    let template = settings(&format!("{CRATE}/dist/systemd/postrider@.service"));
+    assert_eq!(template, settings(UNIT).replace("/etc/postrider/", "/etc/postrider/%i/"));
+}
+
+#[test]
+fn a_command_without_a_configuration_names_the_packaged_file() {
+    let done = postrider(&[], &["status"]);
+    assert_eq!(done.status.code(), Some(2));
+    let error = String::from_utf8_lossy(&done.stderr);
+    assert!(error.contains("--config /etc/postrider/postrider.toml"), "{error}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_missing_password_file_is_logged_as_an_error_and_restarts_the_service() {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let path = std::env::temp_dir().join(format!("postrider-journal-{}", std::process::id()));
+    let journal = fs::File::create(&path).expect("create a file");
+    let file = journal.metadata().expect("inspect the file");
+    let mut relay = std::process::Command::new(env!("CARGO_BIN_EXE_postrider"));
+    relay.env_clear().env("JOURNAL_STREAM", format!("{}:{}", file.dev(), file.ino())).stderr(journal);
+    relay.args(["--set", "postgres.password_file=/nonexistent/token", "run"]);
+    assert_eq!(relay.status().expect("run the relay").code(), Some(2));
+    let logged = fs::read_to_string(&path).expect("read the file");
+    fs::remove_file(path).expect("remove the file");
+    assert!(logged.starts_with("<3>postrider: failed to read postgres.password_file"), "{logged}");
+
+    let unit = fs::read_to_string(UNIT).expect("read the unit");
+    assert_eq!(values(&unit, "Restart"), ["always"]);
+    assert!(values(&unit, "RestartPreventExitStatus").is_empty());
+}
+
+#[test]
+fn the_files_of_an_overridden_url_are_not_opened() {
+    const PRIVATE: &str =
+        "postgres://a@b/c?sslmode=require&sslcert=/nonexistent/cert.pem&sslkey=/nonexistent/key.pem";
+    let path = std::env::temp_dir().join(format!("postrider-private-{}.toml", std::process::id()));
+    fs::write(&path, format!("postgres.url = '{PRIVATE}'")).expect("write the file");
+    let in_file = ("POSTRIDER_CONFIG", path.to_str().expect("UTF-8"));
+    for source in [in_file, ("POSTRIDER_POSTGRES_URL", PRIVATE)] {
+        assert_eq!(postrider(&[source], &["config"]).status.code(), Some(2), "{source:?}");
+        let done = postrider(&[source], &["--set", "postgres.url=postgres://d@b/c", "config"]);
+        assert!(done.status.success(), "{source:?}: {done:?}");
+    }
+    let done = postrider(&[in_file, ("POSTRIDER_POSTGRES_URL", "postgres://d@b/c")], &["config"]);
+    assert!(done.status.success(), "{done:?}");
+    fs::remove_file(path).expect("remove the file");
+}
+
+#[test]
 fn packaged_configuration_is_valid_when_uncommented() {
     let text =
         fs::read_to_string(Path::new(CRATE).join("dist/debian/postrider.toml")).expect("read the file");

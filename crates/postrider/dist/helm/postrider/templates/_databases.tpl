@@ -44,8 +44,8 @@
     {{- fail (printf "database %s would store a password in a ConfigMap: use secrets.%sPassword or secrets.%sUrl" $.name $server $server) }}
   {{- end }}
 {{- end }}
-{{- if dig "http" "listen" "" .config }}
-  {{- fail (printf "database %s sets config.http.listen: remove it, because the probes use port 9465" .name) }}
+{{- if not (has (dig "http" "listen" "" .config | default "0.0.0.0:9465") (list "0.0.0.0:9465" "[::]:9465")) }}
+  {{- fail (printf "database %s sets config.http.listen: remove it or use [::]:9465 for IPv6, because the probes use port 9465" .name) }}
 {{- end }}
 {{- if and .source (not .init.enabled) }}
   {{- fail (printf "database %s sets source, which only the init job applies: remove it or set init.enabled" .name) }}

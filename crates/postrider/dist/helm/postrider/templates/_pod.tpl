@@ -33,7 +33,7 @@ image: "{{ .image.repository }}:{{ .image.tag }}"
 imagePullPolicy: {{ .image.pullPolicy }}
 env:
   - {name: POSTRIDER_CONFIG, value: /etc/postrider/postrider.toml}
-  - {name: POSTRIDER_HTTP_LISTEN, value: "0.0.0.0:9465"}
+  - {name: POSTRIDER_HTTP_LISTEN, value: {{ dig "http" "listen" "" .config | default "0.0.0.0:9465" | quote }} }
   {{- range $key, $secret := .secrets }}
   {{- if and $secret (hasSuffix "Url" $key) }}
   - name: POSTRIDER_{{ snakecase $key | upper }}

@@ -214,6 +214,9 @@ async fn the_documented_values_render_and_mistakes_are_explained() -> Result<()>
     let rendered = render("databases[0].config.recover.auto=false").await?;
     assert!(rendered.contains("auto = false") && rendered.contains("auto = true"), "{rendered}");
 
+    let ipv6 = render("defaults.config.http.listen=[::]:9465").await?;
+    assert!(ipv6.contains(r#"POSTRIDER_HTTP_LISTEN, value: "[::]:9465""#), "{ipv6}");
+
     let same_url =
         "databases[0].secrets.postgresUrl.name=billing-owner,databases[0].secrets.postgresUrl.key=url";
     for (set, expected) in [
