@@ -26,8 +26,10 @@ const WEEKLY: &[&str] = &[
     // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
     "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
-    // This test takes the database away from four competing replicas. CI does so for an active consumer and its standby.
+    // These tests take the database away from four competing replicas. CI does so for an active consumer and its standby.
     "inbox/clients conformance::all::an_outage_of_competing_replicas",
+    // This test keeps the database away from a standby and from an idle consumer for 100 seconds. CI does so for 25 seconds.
+    "inbox/clients conformance::all::a_long_outage_blocks_no_standby",
     // These tests take every consumer loop and adapter through all faults under traffic. CI spreads the faults over the loops.
     "inbox/clients conformance::catching_up::every_",
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
