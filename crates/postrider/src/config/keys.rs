@@ -401,7 +401,7 @@ const LIMITS: &[Key] = &[
         Integer { min: 1, max: 1 << 40 },
         Is("67108864"),
         "The maximum total size of the events in memory. A larger event is processed alone. With \
-         `postgres.streaming`, the events of open transactions can take half as much again.",
+         `postgres.streaming`, the events of open transactions can take half of this amount in addition.",
     ),
     key(
         "spill_bytes",

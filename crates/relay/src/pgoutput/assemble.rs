@@ -63,7 +63,13 @@ pub enum Question {
     ///
     /// When the server finds that it is streaming a savepoint that has been rolled back, it discards the rest of the block,
     /// including its notes of other sessions' DDL. It then omits new columns, and the rows of newly attached partitions.
-    TablesAltered(u32),
+    TablesAltered {
+        /// The transaction whose block is beginning.
+        xid: u32,
+        /// Whether this is its first block after a rollback. The question is repeated for the later blocks, because a commit
+        /// that waits for a synchronous standby becomes visible late.
+        is_first: bool,
+    },
 }
 
 /// A streamed transaction whose commit has arrived.
@@ -127,7 +133,10 @@ impl Assembler {
                     return Err(AssembleError::Unexpected('S'));
                 }
                 self.block = Some(xid);
-                return Ok(self.open.has_rollback(xid).then_some(Question::TablesAltered(xid)));
+                let earlier_blocks = self.open.count_block(xid);
+                return Ok(
+                    earlier_blocks.map(|blocks| Question::TablesAltered { xid, is_first: blocks == 0 })
+                );
             }
             (Some(_), b'E') => self.block = None,
             (None, b'A') => match (reader.u32("transaction id")?, reader.u32("subtransaction id")?) {

@@ -5,6 +5,6 @@ select r.slot, c.id, c.argument ? 'applied' as is_applied, r.decisions_seen::tex
 from postrider.command c join postrider.relay r on r.slot = c.argument ->> 'slot'
 where c.requested_at = $1::timestamptz and c.verb in ('park', 'discard')
   and (c.argument ->> 'sender' = postrider.active_session(r.slot) or c.argument ? 'sender' and exists (
-    select from pg_locks l
-    where l.locktype = 'advisory' and (l.classid, l.objid, l.objsubid) = (1886548837, hashtext(r.slot)::oid, 2)))
+    select from pg_locks l join pg_database d on d.oid = l.database and d.datname = current_database()
+    where l.locktype = 'advisory' and (l.classid, l.objid, l.objsubid) = (1886548839, hashtext(r.slot)::oid, 2)))
 order by r.slot

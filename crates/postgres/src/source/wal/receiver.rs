@@ -76,7 +76,7 @@ pub(crate) struct Receiver {
     frames: mpsc::Receiver<Result<Received, End>>,
     acknowledged: watch::Sender<Lsn>,
     shared: Arc<Shared>,
-    task: JoinSet<()>,
+    _task: JoinSet<()>,
 }
 
 #[derive(Default)]
@@ -89,6 +89,9 @@ struct Shared {
     is_in_quorum: AtomicBool,
     reply_requested: Notify,
     finish: Notify,
+    /// `finish` has been notified.
+    is_finishing: AtomicBool,
+    finished: Notify,
 }
 
 impl Receiver {
@@ -128,8 +131,9 @@ impl Receiver {
                 // Closing a socket with unread data resets it, and the walsender would never read the last update.
                 tokio::io::copy(&mut reader, &mut tokio::io::sink()).await.ok();
             }
+            state.finished.notify_one();
         });
-        Self { frames, acknowledged, shared, task }
+        Self { frames, acknowledged, shared, _task: task }
     }
 
     /// Waits for the next message. Cancel safe.
@@ -173,13 +177,18 @@ impl Receiver {
     }
 
     /// Returns a future that sends a final status update and waits until the server closes the connection. The caller applies
-    /// a timeout. Dropping the future closes the connection.
-    pub(super) fn finish(&mut self) -> impl Future<Output = ()> + use<> {
-        let (shared, mut task) = (Arc::clone(&self.shared), std::mem::take(&mut self.task));
+    /// a timeout. Nothing happens until the future is polled.
+    pub(super) fn finish(&self) -> impl Future<Output = ()> + use<> {
+        let shared = Arc::clone(&self.shared);
         async move {
+            shared.is_finishing.store(true, Relaxed);
             shared.finish.notify_one();
-            task.join_next().await;
+            shared.finished.notified().await;
         }
+    }
+
+    pub(super) fn is_finishing(&self) -> bool {
+        self.shared.is_finishing.load(Relaxed)
     }
 }
 

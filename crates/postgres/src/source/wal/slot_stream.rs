@@ -30,6 +30,8 @@ use protocol::Switching;
 
 /// The pause between two looks at the slot while the walsender is expected to change it.
 const SLOT_POLL: Duration = Duration::from_millis(20);
+/// More frames than the sockets' buffers hold. A streamed transaction can have any number of rows that are only counted.
+const DRAINED_FRAMES_MAX: usize = 500_000;
 const TABLES_CHANGED: &str = "the recorded outbox tables have changed";
 
 /// An active stream that holds the slot. Dropping it without [`Self::close`] aborts the session.
@@ -304,6 +306,7 @@ impl SlotStream {
                 }
             }
             match timeout(limit, self.next()).await.ok()? {
+                Ok(_) if frames.len() == DRAINED_FRAMES_MAX => return None,
                 Ok(frame) => frames.push(frame),
                 Err(error) => return Some((frames, error)),
             }

@@ -75,7 +75,9 @@ impl StreamedTransactions {
     pub(super) async fn on_message(&mut self, message: Bytes) -> Result<(), Doubt> {
         match self.assembler.on_message(message).map_err(|error| Doubt(error.to_string()))? {
             None => {}
-            Some(Question::TablesAltered(xid)) => Box::pin(self.check_tables(xid)).await?,
+            Some(Question::TablesAltered { xid, is_first }) => {
+                Box::pin(self.check_tables(xid, is_first)).await?
+            }
             Some(Question::RolledBack(committed)) => {
                 let rolled_back = Box::pin(self.rolled_back(&committed)).await?;
                 self.assembler.release(committed, &rolled_back);
@@ -121,8 +123,12 @@ impl StreamedTransactions {
         Ok(rolled_back)
     }
 
-    async fn check_tables(&self, xid: u32) -> Result<(), Doubt> {
-        let parameters: [Parameter<'_>; 2] = [(&self.slot, Type::TEXT), (&self.outboxes, Type::OID_ARRAY)];
+    async fn check_tables(&self, xid: u32, is_first: bool) -> Result<(), Doubt> {
+        let parameters: [Parameter<'_>; 3] = [
+            (&self.slot, Type::TEXT),
+            (&self.outboxes, Type::OID_ARRAY),
+            (&is_first.then_some(xid), Type::OID),
+        ];
         let rows = self.query(xid, include_str!("streamed/tables_altered.sql"), &parameters).await?;
         // The first schemas do not record the OIDs.
         if self.outboxes.is_empty() || rows.first().is_none_or(|row| row.get("is_altered")) {

@@ -32,7 +32,7 @@ use crate::sql::target::RelayTarget;
 
 const WHAT: &str = "change the replication protocol";
 /// The first key of the advisory lock, which `operator/requests/senders.sql` repeats. The second is a hash of the slot name.
-const KEY: i32 = 1_886_548_837;
+const KEY: i32 = 1_886_548_839;
 /// A switch takes milliseconds, unless it has to wait for a quarantine task or a command.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// A walsender that is working through a large transaction reads its socket rarely, so it is terminated after this time.

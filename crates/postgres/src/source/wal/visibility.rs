@@ -1,4 +1,4 @@
-//! Finds out when a streamed transaction has become visible to other sessions.
+//! Finds out when a received transaction has become visible to other sessions.
 //!
 //! PostgreSQL streams a commit as soon as it is on the local disk. With synchronous replication, other sessions see the
 //! transaction as running until the standbys have confirmed it, and a failover in that time can lose it.

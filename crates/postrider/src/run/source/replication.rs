@@ -123,6 +123,8 @@ enum Wakeup {
     FallBack(Error, Option<Box<Streaming>>),
     /// The walsender with this pid has replaced the earlier one.
     Switched(i32),
+    /// The return to streaming has failed, and the earlier walsender continues.
+    NotSwitched(Error),
     Event(SourceEvent),
     Finished,
 }
@@ -130,7 +132,10 @@ enum Wakeup {
 /// Waits for the next frame, or for the walsender that is replacing the current one. Cancel safe.
 async fn wait_for_stream(stream: &mut SlotStream) -> Result<Wakeup, Error> {
     if stream.is_switching() {
-        return stream.switched().await.map(Wakeup::Switched);
+        return match stream.switched().await {
+            Err(error) if stream.can_continue() => Ok(Wakeup::NotSwitched(error)),
+            result => result.map(Wakeup::Switched),
+        };
     }
     match stream.next().await {
         Ok(frame) => Ok(Wakeup::Frame(frame)),
@@ -301,6 +306,10 @@ impl EventSource for Replication {
                 biased;
                 Some((id, result)) = check => {
                     if let Some(event) = self.on_check_result(id, result) {
+                        // A relay that is stopping or has no room for frames would gain nothing from a switch.
+                        if accepting && let SourceEvent::Checked(_, _, Some(inspection)) = &event {
+                            self.return_to_streaming_if_due(inspection);
+                        }
                         return event;
                     }
                 }
@@ -327,6 +336,7 @@ impl EventSource for Replication {
                         }
                     }
                     Ok(Wakeup::Switched(walsender_pid)) => return self.on_switched(walsender_pid),
+                    Ok(Wakeup::NotSwitched(error)) => self.on_not_switched(&error),
                     Ok(Wakeup::Event(event)) => return event,
                     Ok(Wakeup::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
                     Err(error) => return self.fail(error),
@@ -455,7 +465,7 @@ impl EventSource for Replication {
             State::Streaming(streaming) => {
                 let (Streaming { mut stream, acks }, started) = (*streaming, Instant::now());
                 if stream.is_switching() {
-                    timeout(limit / 2, stream.switched()).await.ok()?.ok()?;
+                    timeout(limit / 2, wait_for_stream(&mut stream)).await.ok()?.ok()?;
                 }
                 let last = OptionFuture::from(last.map(|last| acks.finish(&stream, last, limit / 2))).await;
                 stream.close(last.flatten(), limit.saturating_sub(started.elapsed())).await

@@ -45,7 +45,14 @@ async fn expect_bounded_memory(
     verdict.expect_clean()?;
     ensure!(used <= peak, "peak RSS of {used} bytes exceeds {peak}");
     let now = scenario.env.slot().await?.active_pid;
-    ensure!(walsender.is_some() && walsender == now, "the walsender changed from {walsender:?} to {now:?}");
+    // At full size, the relay cannot hold the streamed transaction, and replaces the walsender within its session.
+    let relay_log = scenario.relay().log_text();
+    let has_switched = relay_log.contains("a new walsender continues the session")
+        && relay_log.matches("the replication slot streams from").count() == 1;
+    ensure!(
+        walsender.is_some() && (walsender == now || has_switched),
+        "the walsender changed from {walsender:?} to {now:?}"
+    );
     let log = scenario.servers.postgres.log();
     let timeout = log
         .lines()

@@ -196,7 +196,9 @@ mod extended {
         let options =
             PostgresOptions { fsync: false, wal_sender_timeout_ms: Some(1000), ..PostgresOptions::default() };
         let server = Postgres::start(options).await?;
-        let env = TestEnv::on_server(&server, "busy walsender").await?;
+        let mut env = TestEnv::on_server(&server, "busy walsender").await?;
+        // A streaming walsender would not be silent.
+        env.set("postgres.streaming", "false");
         env.execute("grant pg_read_all_stats to postrider_relay; create table other (n integer)").await?;
         env.execute("insert into other select generate_series(1, 1500000)").await?;
         let id = env.write_event().await?;

@@ -151,6 +151,23 @@ async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_switch() -> R
     relay.expect_drain().await
 }
 
+#[tokio::test]
+async fn without_a_spare_walsender_the_relay_falls_back_in_a_new_session_and_keeps_it() -> Result<()> {
+    let mut options = PostgresOptions::for_sharing();
+    options.settings.push(("max_wal_senders".to_owned(), "1".to_owned()));
+    let server = Postgres::start(options).await?;
+    let mut env = TestEnv::on_server(&server, "one walsender").await?;
+    stream_early(&mut env).await?;
+    let (mut relay, consumer) = (env.start_relay().await?, Consumer::start(&env.queue).await?);
+    env.execute(&format!("{} {}", events(TOO_MANY, "large"), bulk(1000))).await?;
+    relay.wait_log("remains paused", LIMIT).await?;
+    env.write_event().await?;
+    consumer.wait_distinct(TOO_MANY + 1, LIMIT).await?;
+    env.wait_acknowledged().await?;
+    assert_eq!(relay.count_lines("the replication slot streams from"), 2, "{}", relay.log_text());
+    relay.expect_drain().await
+}
+
 mod versioned {
     use super::*;
 
@@ -198,16 +215,28 @@ mod versioned {
               event_type text, payload json) partition by list (event_type);
             create table o_placed partition of o for values in ('placed');
             create table o_paid (like o)";
-        let mut env = TestEnv::with_tables("stale catalog", tables, &[("outbox.table", "public.o")]).await?;
-        stream_early(&mut env).await?;
-        let open = env.sql().await?;
-        open.batch_execute(&format!("begin; savepoint s; {}", bulk(1))).await?;
-        env.execute("alter table o attach partition o_paid for values in ('paid')").await?;
-        let event = events(1, "paid").replace("postrider.outbox", "o");
-        open.batch_execute(&format!("{} rollback to s; release s; {event} commit", bulk(2000))).await?;
-        let mut relay = RelayProcess::start(&env.program)?;
-        assert_eq!(env.next_message().await?.routing_key, "order.paid");
-        relay.expect_drain().await
+        // The relay meets the transaction while it is open, or after the partition has been dropped again.
+        for is_open in [true, false] {
+            let mut env =
+                TestEnv::with_tables("stale catalog", tables, &[("outbox.table", "public.o")]).await?;
+            stream_early(&mut env).await?;
+            let open = env.sql().await?;
+            open.batch_execute(&format!("begin; savepoint s; {}", bulk(1))).await?;
+            env.execute("alter table o attach partition o_paid for values in ('paid')").await?;
+            let (rows, event) = (bulk(2000), events(1, "paid").replace("postrider.outbox", "o"));
+            open.batch_execute(&format!("{rows} rollback to s; release s; {event} {rows}")).await?;
+            if !is_open {
+                open.batch_execute("commit; drop table o_paid").await?;
+            }
+            // This commit flushes the WAL.
+            env.execute(&bulk(1)).await?;
+            let mut relay = RelayProcess::start(&env.program)?;
+            relay.wait_log("an outbox table may have been altered", LIMIT).await?;
+            open.batch_execute("commit").await?;
+            assert_eq!(env.next_message().await?.routing_key, "order.paid");
+            relay.expect_drain().await?;
+        }
+        Ok(())
     }
 
     #[tokio::test]
@@ -227,7 +256,9 @@ mod versioned {
             let mut relay = RelayProcess::start(&program)?;
             relay.wait_ready(LIMIT).await?;
             env.execute(&events(200, "earlier")).await?;
-            env.execute(&format!("begin; {unsendable} {} select pg_switch_wal()", bulk(2000))).await?;
+            env.execute(&format!("begin; {unsendable} {}", bulk(2000))).await?;
+            // This commit flushes the WAL.
+            env.sql().await?.batch_execute("create table flushed (); drop table flushed").await?;
             wait_switches(&relay, 1).await?;
             env.execute(end).await?;
             env.write_event().await?;

@@ -36,7 +36,8 @@ struct Transaction {
     /// How many changes at the end of the queue are rows that are only counted.
     counted: usize,
     bytes: usize,
-    has_rollback: bool,
+    /// The blocks since the latest rollback of a savepoint, if there was one.
+    blocks_after_rollback: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -101,12 +102,14 @@ impl OpenTransactions {
     /// Notes that the server has announced the rollback of a savepoint.
     pub(super) fn note_rollback(&mut self, xid: u32) {
         if let Some(transaction) = self.by_xid.get_mut(&xid) {
-            transaction.has_rollback = true;
+            transaction.blocks_after_rollback = Some(0);
         }
     }
 
-    pub(super) fn has_rollback(&self, xid: u32) -> bool {
-        self.by_xid.get(&xid).is_some_and(|transaction| transaction.has_rollback)
+    /// Counts a block. Returns how many earlier ones have followed the latest rollback, if there was one.
+    pub(super) fn count_block(&mut self, xid: u32) -> Option<u64> {
+        let blocks = self.by_xid.get_mut(&xid)?.blocks_after_rollback.as_mut()?;
+        Some(std::mem::replace(blocks, *blocks + 1))
     }
 
     /// Forgets a transaction. Returns its changes if it was held.

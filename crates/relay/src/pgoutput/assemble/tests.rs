@@ -90,9 +90,12 @@ fn every_block_after_a_rollback_asks_whether_tables_were_altered() {
     let asked: Vec<_> = "S1 E s1 E A19 S2 E s1 E s1"
         .split(' ')
         .enumerate()
-        .filter_map(|(at, word)| assembler.on_message(encode(word)).unwrap().map(|_| at))
+        .filter_map(|(at, word)| match assembler.on_message(encode(word)).unwrap()? {
+            Question::TablesAltered { is_first, .. } => Some((at, is_first)),
+            Question::RolledBack(_) => None,
+        })
         .collect();
-    assert_eq!(asked, [7, 9]);
+    assert_eq!(asked, [(7, true), (9, false)]);
 }
 
 #[test]

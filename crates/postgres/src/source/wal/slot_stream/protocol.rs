@@ -53,7 +53,12 @@ impl SlotStream {
         self.switching.is_some()
     }
 
-    /// Waits for the new walsender, and returns its pid. An error ends the session. Cancel safe.
+    /// Whether the old walsender can still be read after [`Self::switched`] has failed.
+    pub fn can_continue(&self) -> bool {
+        self.ended.is_none() && !self.receiver.is_finishing()
+    }
+
+    /// Waits for the new walsender, and returns its pid. Cancel safe.
     pub async fn switched(&mut self) -> Result<i32, Error> {
         let result = self.switching.as_mut().expect("a switch has started").join_next().await;
         self.switching = None;

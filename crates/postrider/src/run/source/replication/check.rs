@@ -150,10 +150,7 @@ impl Replication {
                     None if self.have_tables_changed(&inspection) => {
                         self.restart("init has changed the outbox tables, starting a new session")
                     }
-                    None => {
-                        self.return_to_streaming_if_due(&inspection);
-                        SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
-                    }
+                    None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
                 }
             }
             (State::Streaming(_), Err(error)) if error.is_shutdown() => {

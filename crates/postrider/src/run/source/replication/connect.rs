@@ -168,7 +168,8 @@ impl Replication {
         self.unlisted = Unlisted::of(&inspection, &self.listed);
         let (listed, unlisted) = (self.listed.clone(), self.unlisted.clone());
         // A backfill does not read the stream.
-        let protocol = if sends_backfill { Protocol::AtCommit } else { self.protocol.current() };
+        let protocol =
+            if sends_backfill { Protocol::AtCommit } else { self.protocol.for_new_session(Instant::now()) };
         let connect = async move {
             let history = source::timeline_history(&admin, &target).await?;
             preflight::repair_earlier_restore(&admin, target.slot()).await?;

@@ -69,6 +69,14 @@ impl ProtocolChoice {
         if matches!(self.phase, Phase::Configured { .. }) { self.configured } else { Protocol::AtCommit }
     }
 
+    /// A new session reads the WAL again anyway, so it ends a stay.
+    pub(super) fn for_new_session(&mut self, now: Instant) -> Protocol {
+        if matches!(self.phase, Phase::Staying { .. }) {
+            self.phase = Phase::Configured { returned_at: Some(now) };
+        }
+        self.current()
+    }
+
     pub(super) fn fall_back(&mut self, now: Instant) {
         self.stay = match self.phase {
             Phase::Configured { returned_at: Some(at) } if now < at + LONGEST_STAY => {
@@ -135,6 +143,16 @@ mod tests {
     fn the_stay_begins_when_the_transaction_is_read_even_if_the_relay_remains_behind() {
         let (mut choice, mut now) = (ProtocolChoice::new(STREAMING), Instant::now());
         assert_eq!(seconds_away(&mut choice, &mut now, |second| [0, second, second + 1000]), 1005);
+    }
+
+    #[test]
+    fn a_new_session_streams_only_if_the_transaction_has_been_read() {
+        let (mut choice, now) = (ProtocolChoice::new(STREAMING), Instant::now());
+        choice.fall_back(now);
+        for (read, expected) in [(8, Protocol::AtCommit), (9, STREAMING)] {
+            assert!(!choice.on_checked(now, Positions { restart: Lsn(0), read: Lsn(read), wal_end: Lsn(9) }));
+            assert_eq!(choice.for_new_session(now), expected);
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use postrider_postgres::{Error, Inspection};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::protocol::Positions;
 use super::stall::StallDetector;
@@ -37,9 +37,15 @@ impl Replication {
                 .protocol
                 .on_checked(Instant::now(), Positions { restart, read, wal_end: inspection.wal_lsn })
         {
-            info!("streaming of large transactions resumes");
+            info!("resuming the streaming of large transactions");
             streaming.stream.switch(self.protocol.current(), self.admin.as_ref());
         }
+    }
+
+    pub(super) fn on_not_switched(&mut self, error: &Error) {
+        warn!("streaming of large transactions remains paused, and is tried again later: failed to {error}");
+        self.protocol.fall_back(Instant::now());
+        self.repeat_last_check();
     }
 
     pub(super) fn on_switched(&mut self, walsender_pid: i32) -> SourceEvent {
