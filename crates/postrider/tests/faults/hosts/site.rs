@@ -74,10 +74,13 @@ impl Shared<'_> {
     ) -> Result<()> {
         let mut site = Box::pin(Site::start(self, format!("{name} ({mode:?})"), mode, schema)).await?;
         let result = Box::pin(case(&mut site)).await;
-        result.with_context(|| {
+        let result = result.with_context(|| {
             let logs: Vec<_> = site.relays.iter().map(Relay::log_text).chain([site.postgres.log()]).collect();
             format!("{}\nfailed case {}", logs.join("\n---\n"), site.name)
-        })
+        });
+        // Stopping the servers blocks for seconds, which would add to the times of the other cases.
+        tokio::task::spawn_blocking(|| drop(site)).await?;
+        result
     }
 }
 
