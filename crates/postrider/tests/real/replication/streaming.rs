@@ -136,7 +136,10 @@ async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_switch() -> R
     env.queue.bind(env.name(), "#").await?;
     broker.stall();
     env.retry("--all --no-wait").await?;
-    let is_sent = async || Ok((relay.status().await?["outstanding"]["events"] == 1).then_some(()));
+    let is_sent = async || {
+        let status = relay.status().await?;
+        Ok((status["quarantine"]["events"] == 1 && status["outstanding"]["windows"] == 1).then_some(()))
+    };
     eventually("the event to be sent again", LIMIT, is_sent).await?;
 
     let mut discard = env.admin.start(&["quarantine", "discard", "--all", "--yes"])?;
