@@ -78,9 +78,10 @@ fn jobs(scale: u32) -> [Job; 6] {
         events: 0,
     };
     let alter = "alter table other alter n type bigint".to_owned();
+    // Narrower rows would barely exceed the default `logical_decoding_work_mem`.
     let exceptions = format!(
         "do $$ begin for n in 1..{loops} loop
-           begin insert into other values (n, repeat('x', 100)); exception when unique_violation then null; end;
+           begin insert into other values (n, repeat('x', 165)); exception when unique_violation then null; end;
          end loop; end $$"
     );
     [
