@@ -20,6 +20,7 @@ use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::replication::ReplicationConnection;
 use crate::connect::server::Server;
+use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::socket::Socket;
 use crate::connect::sqlstate::Operation;
 use crate::connect::wire::WireError;
@@ -68,7 +69,10 @@ impl Switch {
         let admin = Admin::connect(&self.server).await?;
         let has_decisions = SchemaLevel::read(&admin).await? >= SchemaLevel::DECISIONS;
         let mut connection = ReplicationConnection::open(&admin).await.map_err(failed)?;
-        let announce = format!("select pg_advisory_lock_shared({KEY}, hashtext({}))", literal(slot));
+        let announce = format!(
+            "select pg_advisory_lock_shared({KEY}, hashtext({})), {LIMIT_IDLE_SESSION}",
+            literal(slot)
+        );
         connection.query(&announce).await.map_err(failed)?;
 
         self.lock_relay(&admin).await?;

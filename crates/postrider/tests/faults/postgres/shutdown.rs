@@ -9,8 +9,8 @@ use tokio_postgres::types::PgLsn;
 
 use crate::support::{LIMIT, Options, Scenario, run_scenario};
 
-/// A shutdown takes a few seconds, and ten more if the relay notices it only by its failing checks. The limit is below
-/// `wal_sender_timeout`, so that the server cannot have ended the session by itself.
+/// A shutdown takes a few seconds, and ten more if the relay notices it only by its failing checks. The server does not
+/// end the session by itself, because the relay keeps sending status updates.
 const STOP_LIMIT: Duration = Duration::from_secs(50);
 
 async fn stop_and_start(scenario: &mut Scenario) -> Result<()> {
