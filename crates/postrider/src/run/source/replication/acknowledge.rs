@@ -23,6 +23,32 @@ enum Stored {
     NotNeeded,
 }
 
+/// Decides how a position is stored, so that the relay's own writes do not keep an idle server busy.
+struct Pacing {
+    /// The server's next transaction id if the last store was the only write after its position.
+    idle_xid: Option<i64>,
+    /// When a watermark last passed an event or much WAL.
+    active_at: Instant,
+}
+
+enum Urgency {
+    /// No pause follows this store, so it does not matter whether it is the only write.
+    Active,
+    /// The store is omitted if this is still the server's next transaction id.
+    Idle { unless_xid: Option<i64> },
+}
+
+impl Pacing {
+    fn urgency(&mut self, stream: &SlotStream, (stored, stored_at): (Lsn, Instant), next: Lsn) -> Urgency {
+        if stream.has_events_after(stored) || next.0 - stored.0 > IDLE_LAG_BYTES {
+            self.active_at = Instant::now();
+            return Urgency::Active;
+        }
+        let is_pausing = stored_at.elapsed() < stored_at.saturating_duration_since(self.active_at);
+        Urgency::Idle { unless_xid: self.idle_xid.filter(|_| is_pausing) }
+    }
+}
+
 /// The acknowledgements of one session. At most one position is being stored at a time.
 pub(super) struct Acknowledger {
     /// The connection of the latest successful check.
@@ -30,10 +56,7 @@ pub(super) struct Acknowledger {
     slot: String,
     /// The last position that this session has stored, and when. The standbys may lack one that an earlier session stored.
     stored: (Lsn, Instant),
-    /// The server's next transaction id if the last store was the only write after its position.
-    idle_xid: Option<i64>,
-    /// When a watermark last passed an event or much WAL.
-    active_at: Instant,
+    pacing: Pacing,
     /// The highest watermark that has not been passed to the stream.
     pending: Option<Watermark>,
     /// A check or a watermark has arrived since the last store began.
@@ -50,8 +73,7 @@ impl Acknowledger {
             admin: admin.clone(),
             slot: slot.to_owned(),
             stored: (Lsn(0), now),
-            idle_xid: None,
-            active_at: now,
+            pacing: Pacing { idle_xid: None, active_at: now },
             pending: None,
             is_due: false,
             storing: None,
@@ -68,39 +90,27 @@ impl Acknowledger {
         (self.admin, self.is_due) = (admin.clone(), true);
     }
 
-    /// Reports the pending watermark, or starts to store it. Call it before each [`Self::stored`].
+    /// Reports the pending watermark only if its position is stored, and otherwise starts to store it.
+    /// Call it before each [`Self::stored`].
     pub(super) fn proceed(&mut self, stream: &SlotStream) {
         if self.storing.is_some() || !std::mem::take(&mut self.is_due) {
             return;
         }
-        let (stored, stored_at) = self.stored;
-        if let Some(watermark) = self.pending.take_if(|watermark| watermark.lsn() <= stored) {
-            return stream.report(watermark);
-        }
         let Some(watermark) = self.pending else { return };
-        let is_active = stream.has_events_after(stored) || watermark.lsn().0 - stored.0 > IDLE_LAG_BYTES;
-        if is_active {
-            self.active_at = Instant::now();
+        if watermark.lsn() <= self.stored.0 {
+            self.pending = None;
+            stream.report(watermark);
+        } else {
+            let urgency = self.pacing.urgency(stream, self.stored, watermark.lsn());
+            let store = store(
+                self.admin.clone(),
+                self.slot.clone(),
+                stream.walsender_pid(),
+                watermark.lsn(),
+                urgency,
+            );
+            self.storing = Some((watermark, Box::pin(store)));
         }
-        let is_pausing = stored_at.elapsed() < stored_at.saturating_duration_since(self.active_at);
-        let idle_xid = self.idle_xid.filter(|_| is_pausing);
-        let (admin, slot, pid) = (self.admin.clone(), self.slot.clone(), stream.walsender_pid());
-        let store = async move {
-            if idle_xid.is_some() && idle_xid == Some(SlotStream::next_xid(&admin).await?) {
-                return Ok(Stored::NotNeeded);
-            }
-            // No pause follows an active store, so it does not matter whether that was the only write.
-            let stored = if is_active {
-                SlotStream::store_busy_position(&admin, &slot, pid, watermark.lsn()).await.map(|()| None)
-            } else {
-                SlotStream::store_position(&admin, &slot, pid, watermark.lsn()).await
-            };
-            if stored.is_err() {
-                sleep(FAILURE_PAUSE).await;
-            }
-            stored.map(Stored::Yes)
-        };
-        self.storing = Some((watermark, Box::pin(store)));
     }
 
     /// Waits until a store has ended, and returns its watermark if that may now be reported. Cancel safe.
@@ -111,7 +121,7 @@ impl Acknowledger {
         self.storing = None;
         match result {
             Ok(Stored::Yes(idle_xid)) => {
-                (self.stored, self.idle_xid) = ((watermark.lsn(), Instant::now()), idle_xid);
+                (self.stored, self.pacing.idle_xid) = ((watermark.lsn(), Instant::now()), idle_xid);
                 return Some(watermark);
             }
             Ok(Stored::NotNeeded) => {}
@@ -127,9 +137,31 @@ impl Acknowledger {
         last: Watermark,
         limit: Duration,
     ) -> Option<Watermark> {
-        (self.storing, self.idle_xid) = (None, None);
+        (self.storing, self.pacing.idle_xid) = (None, None);
         self.acknowledge(last);
         self.proceed(stream);
         if self.pending.is_none() { Some(last) } else { timeout(limit, self.stored()).await.ok()? }
     }
+}
+
+async fn store(
+    admin: Admin,
+    slot: String,
+    walsender: i32,
+    position: Lsn,
+    urgency: Urgency,
+) -> Result<Stored, Error> {
+    let stored = match urgency {
+        Urgency::Active => {
+            SlotStream::store_busy_position(&admin, &slot, walsender, position).await.map(|()| None)
+        }
+        Urgency::Idle { unless_xid: Some(xid) } if xid == SlotStream::next_xid(&admin).await? => {
+            return Ok(Stored::NotNeeded);
+        }
+        Urgency::Idle { .. } => SlotStream::store_position(&admin, &slot, walsender, position).await,
+    };
+    if stored.is_err() {
+        sleep(FAILURE_PAUSE).await;
+    }
+    stored.map(Stored::Yes)
 }
