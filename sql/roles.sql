@@ -108,12 +108,13 @@ grant select, insert, update, delete on postrider.relay to postrider_relay;
 -- What was delivered, discarded or followed is deleted after quarantine.retention_days.
 grant select, delete on postrider.command to postrider_relay;
 grant select, insert, update, delete on postrider.quarantine to postrider_relay;
+grant select, insert, update, delete on postrider.receipt to postrider_relay;
 -- A new slot forgets the rows that an earlier one of its name was to send.
 grant select, delete on postrider.existing to postrider_relay;
 -- Only recover.auto needs this.
 grant insert on postrider.existing to postrider_relay;
 
-grant select on postrider.command, postrider.relay, postrider.quarantine to postrider_operator;
+grant select on postrider.command, postrider.relay, postrider.quarantine, postrider.receipt to postrider_operator;
 -- Operators can correct a quarantined message. They change its state only through postrider.decide.
 grant update (exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s, headers, body, further)
     on postrider.quarantine to postrider_operator;

@@ -134,7 +134,7 @@ create table if not exists postrider.relay (
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N, "handled": N}}
-    skipped           jsonb,                -- ranges of transactions whose rows an operator chose not to send, for find
+    skipped           jsonb,                -- the rows that were not sent; see crates/postgres/src/prune/skipped/history.rs
     resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
@@ -301,6 +301,7 @@ create table if not exists postrider.quarantine (
                                             -- rejecting_route, replay, due_time), or erased; null in rows of earlier releases
     due_at         timestamptz,
     replay_id      bigint,                  -- the replay that sent it: an id of postrider.command
+    row_key        jsonb,                   -- as in postrider.receipt, while the outbox row waits for its mark
     primary key (slot, commit_lsn, index)
 );
 
@@ -314,15 +315,67 @@ end if;
 -- Of a table that an earlier version made.
 if exists (select from pg_class c where c.relnamespace = to_regnamespace('postrider') and c.relname = 'quarantine'
     and not array(select attname::text from pg_attribute where attrelid = c.oid) @>
-        '{further, outbox_id, cause, due_at, replay_id}') then
+        '{further, outbox_id, cause, due_at, replay_id, row_key}') then
     step := 'columns of the table postrider.quarantine';
     alter table postrider.quarantine
         add column if not exists further json,
         add column if not exists outbox_id text,
         add column if not exists cause text,
         add column if not exists due_at timestamptz,
-        add column if not exists replay_id bigint;
+        add column if not exists replay_id bigint,
+        add column if not exists row_key jsonb;
 end if;
+
+-- A receipt says that the event of an outbox row was delivered or given up. The relay writes it before it acknowledges the
+-- event, and deletes it after it has marked the row. Only outbox.published_at and outbox.delete_published use this table.
+create table if not exists postrider.receipt (
+    slot       text collate "C" not null,
+    retry_at   timestamptz not null default '-infinity',  -- set if an attempt to mark the row has failed or had to wait
+    commit_lsn pg_lsn not null default '0/0',   -- with index: the position that must be acknowledged first
+    index      bigint not null default 0,
+    id         uuid not null default gen_random_uuid(),
+    row_key    jsonb not null,                  -- the row's table and key, and a hash of its content
+    created_at timestamptz not null default now(),
+    error      text,                            -- why the last attempt has failed
+    primary key (slot, retry_at, commit_lsn, index, id)
+) with (vacuum_truncate = false);
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'receipt'
+    and (obj_description(oid, 'pg_class') is not null or not pg_has_role(relowner, 'usage'))) then
+    step := 'comment on the table postrider.receipt';
+    comment on table postrider.receipt is 'Internal: the outbox rows that a relay still has to mark as published.';
+end if;
+
+-- Writes the receipt of a stored event in the transaction that finishes it, whichever release or command does that. A relay
+-- deletes a waiting or scheduled row when it has delivered it. `postrider slot forget` also deletes such rows, but only after
+-- the relay's record.
+create or replace function postrider.issue_receipt() returns trigger
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    if has_table_privilege('postrider.receipt', 'insert') then
+        insert into postrider.receipt (slot, commit_lsn, index, row_key)
+        select old.slot, old.commit_lsn, old.index, old.row_key from postrider.relay r where r.slot = old.slot;
+    end if;
+    if tg_op = 'DELETE' then
+        return old;
+    end if;
+    new.row_key := null;
+    return new;
+end
+$$;
+
+if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
+    where p.pronamespace = to_regnamespace('postrider') and p.proname = 'issue_receipt' and t.tgenabled = 'O'
+    having count(*) = 2) then
+    step := 'function postrider.issue_receipt';
+    create or replace trigger receipt_on_update before update on postrider.quarantine for each row
+        when (old.row_key is not null and new.state in ('delivered', 'discarded', 'cancelled'))
+        execute function postrider.issue_receipt();
+    create or replace trigger receipt_on_delete before delete on postrider.quarantine for each row
+        when (old.row_key is not null and old.state in ('waiting', 'scheduled'))
+        execute function postrider.issue_receipt();
+end if;
+comment on function postrider.issue_receipt() is 'Internal: writes the receipt of a stored event that is delivered or given up.';
 
 -- The relay consults this table when a scheduled event is due, so a cancellation does not depend on the slot. Rows are
 -- never updated.
@@ -414,6 +467,16 @@ end if;
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'cancellation_outbox_id') then
     step := 'index postrider.cancellation_outbox_id';
     create index if not exists cancellation_outbox_id on postrider.cancellation using hash (outbox_id);
+end if;
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'quarantine_row_key') then
+    step := 'index postrider.quarantine_row_key';
+    create index if not exists quarantine_row_key on postrider.quarantine using hash ((row_key -> 'key'));
+end if;
+
+if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'receipt_row_key') then
+    step := 'index postrider.receipt_row_key';
+    create index if not exists receipt_row_key on postrider.receipt using hash ((row_key -> 'key'));
 end if;
 
 -- Finds the latest record of an id, however often the id was reused.
@@ -917,7 +980,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 11 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 12 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

@@ -26,7 +26,7 @@ use crate::{operator, preflight, source};
 
 pub use database::{check_message_ids, foreign_logins, untracked_sessions};
 pub use rehearsal::{check_feature, rehearse_delivery, rehearse_feature};
-pub use values::{check_filter_values, check_status_values};
+pub use values::{check_filter_values, check_further_marks, check_status_values};
 
 const CONNECT: &str = "connect for replication";
 

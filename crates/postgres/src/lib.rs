@@ -15,7 +15,7 @@
 //! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
-//! | `prune` | deleting old outbox and inbox rows |
+//! | `prune` | marking published rows, and deleting old outbox and inbox rows |
 //! | `operator` | queries behind the operator commands |
 //! | `doctor` | diagnostics with suggested fixes |
 
@@ -95,7 +95,7 @@ pub mod internal {
     pub use crate::setup::slot::UnsentEvents;
     pub use crate::sql::quote::literal;
     pub use crate::sql::state::RowState;
-    pub use crate::sql::target::Marking;
+    pub use crate::sql::target::{FurtherMark, MarkValue, Marking};
 
     pub mod preflight {
         pub use crate::preflight::*;

@@ -4,14 +4,13 @@
 pub(crate) mod cancellations;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
-pub(crate) mod mark;
+pub mod mark;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
 mod partitions;
 pub(crate) mod rehearsal;
 mod retry;
 mod selection;
-mod sent_rows;
 pub(crate) mod skipped;
 
 use tokio_postgres::types::Type;
@@ -26,12 +25,12 @@ pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
 pub(crate) use delivered::own_limits;
 pub use delivered::{Limits, delivered_xid};
 pub use inbox::{inbox_prunable, prune_inbox};
-pub use mark::{MarkPass, Marked, check_older_rows, mark_published, mark_rows};
+pub use mark::mark_published;
 pub use outbox::outbox_prune;
 pub use partitions::{check_partitions, oldest_partition};
-pub use selection::record_first_selection;
-pub use sent_rows::Acknowledged;
-pub use skipped::give_up_older_rows;
+pub use selection::{
+    check_no_unrouted_backfill, record_set_up, record_start_without_marks, record_unrouted_backfill,
+};
 
 const ACTIVITY: &str = include_str!("prune/activity.sql");
 

@@ -2,6 +2,7 @@
 
 mod apply;
 pub(crate) mod init;
+pub mod own_poller;
 mod owners;
 pub(crate) mod plan;
 mod polling;
@@ -9,7 +10,6 @@ pub(crate) mod recover;
 mod script;
 pub(crate) mod slot;
 mod switch;
-pub mod takeover;
 
 pub use apply::check_role_creation;
 pub use init::{

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use postrider_postgres::Inspection;
 use postrider_postgres::internal::preflight::tables;
+use postrider_postgres::internal::prune::mark::Unmarked;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 
@@ -185,6 +186,8 @@ pub(crate) struct Peers {
     pub(crate) quarantine: Option<BTreeMap<String, u64>>,
     /// The oldest quarantined event of each of a few causes.
     pub(crate) quarantine_examples: Vec<Undelivered>,
+    /// The delivered rows that are not marked yet; `None` unless the relay is active and marks rows.
+    pub(crate) unmarked: Option<Unmarked>,
 }
 
 /// The main loop counts as hung when its last heartbeat is older than this.

@@ -25,7 +25,7 @@ use list::{
     OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
     READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES,
     SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS, SPILL_LIMIT_BYTES, SPILLED_BYTES,
-    SPILLED_EVENTS, TABLE_UNREAD, UNREPORTED_EVENTS, UNROUTED,
+    SPILLED_EVENTS, TABLE_UNREAD, UNMARKED_ROWS, UNREPORTED_EVENTS, UNROUTED,
 };
 pub(crate) use list::{Kind, METRICS, Metric};
 
@@ -171,6 +171,10 @@ impl Metrics {
             SpanResult::Failed => "failed",
         };
         self.counter(&SPANS, &[("result", result)]).increment(spans as u64);
+    }
+
+    pub(crate) fn set_unmarked_rows(&self, rows: u64) {
+        self.set_gauge(&UNMARKED_ROWS, &[], float(rows));
     }
 
     /// Sets the gauges of spilled and scheduled events.

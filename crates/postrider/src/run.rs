@@ -5,6 +5,7 @@ mod log_messages;
 pub(crate) mod main_loop;
 mod maintenance;
 mod quarantine_worker;
+mod receipt_writer;
 pub(crate) mod recovery;
 pub(crate) mod source;
 mod systemd;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use postrider_postgres::{Admin, Error, Server};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use crate::config::{Loaded, build};
 use crate::health::{HealthState, Source};
@@ -54,14 +55,18 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
     drop(canary);
     tokio::join!(systemd.finish(), http_server.finish());
     Ok(match exit {
-        Exit::Drained { unacknowledged: 0 } => {
+        Exit::Drained { unacknowledged, marks_left: Some(rows) } => {
+            warn!(unacknowledged, "stopped: {rows}");
+            ExitCode::SUCCESS
+        }
+        Exit::Drained { unacknowledged: 0, .. } => {
             match health_state.source() {
                 Source::Wal => info!("drained: every delivered event is reported to the slot"),
                 Source::Polling(_) => info!("drained: every delivered event is reported to Postgres"),
             }
             ExitCode::SUCCESS
         }
-        Exit::Drained { unacknowledged } => {
+        Exit::Drained { unacknowledged, .. } => {
             info!(
                 events = unacknowledged,
                 "stopped: some delivered events are not acknowledged and may be delivered again"

@@ -57,7 +57,7 @@ pub use compat::*;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::context::{EventSummary, SentRow, StuckEvent, TracedEvent};
-    pub use crate::mapping::{EventRow, Item, ReplayOrigin};
+    pub use crate::mapping::{EventRow, Item, KeyColumns, ReplayOrigin, RowKey};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
     pub use crate::pgoutput::{AssembleError, Assembler, Committed, EventTables, Question};
     pub use crate::quarantine::waiting::WaitingStats;

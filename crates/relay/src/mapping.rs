@@ -17,6 +17,7 @@ mod logical;
 mod placeholders;
 mod replay;
 mod row_filter;
+mod row_key;
 mod settings;
 mod shape;
 mod template;
@@ -43,6 +44,7 @@ pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
 pub use replay::ReplayOrigin;
 pub use row_filter::RowFilter;
+pub use row_key::{KeyColumns, RowKey};
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 pub use template::{Template, TemplateError};
@@ -64,8 +66,8 @@ pub struct EventRow {
     pub unlisted_type: Option<Box<str>>,
     /// The row was read from its table some time after its commit.
     pub is_copy: bool,
-    /// The index of the row's table in [`Settings::tables`], if the mapper was asked for it.
-    pub table: Option<u16>,
+    /// The JSON of the row's [`RowKey`], if the mapper knows the key of its table.
+    pub row_key: Option<Box<str>>,
 }
 
 impl From<UnmappableRow> for EventRow {
@@ -78,7 +80,7 @@ impl From<UnmappableRow> for EventRow {
             replay: None,
             unlisted_type: None,
             is_copy: false,
-            table: None,
+            row_key: None,
         }
     }
 }
@@ -144,6 +146,8 @@ pub(crate) struct Mapping {
     schedules: bool,
     /// Whether the trace context is kept with a message that has no header for it.
     keeps_traceparents: bool,
+    /// The keys of the tables whose rows are marked.
+    keys: Vec<KeyColumns>,
     scratch: RefCell<Scratch>,
 }
 
@@ -207,6 +211,7 @@ impl Mapping {
             is_backfill: false,
             schedules: false,
             keeps_traceparents: false,
+            keys: Vec::new(),
             scratch: RefCell::default(),
             settings,
         }
@@ -255,6 +260,10 @@ impl Mapping {
         self.extra_routes.iter().map(|route| route.mapping.take_unlisted_type()).fold(own, Option::or)
     }
 
+    fn key_columns(&self, layout: &Layout) -> Option<&KeyColumns> {
+        self.keys.iter().find(|columns| columns.relation == layout.table)
+    }
+
     /// Locates the configured columns in a row that has no relation message. `columns` are names with type OIDs.
     fn layout<'a>(&self, table: RelationName, columns: impl Iterator<Item = (&'a str, u32)>) -> Layout {
         let kind = |oid| ColumnType::built_in(oid).unwrap_or(ColumnType::Text);
@@ -280,7 +289,7 @@ impl Mapping {
                 replay: None,
                 unlisted_type: self.take_unlisted_type(),
                 is_copy,
-                table: None,
+                row_key: None,
             }
         })
     }

@@ -88,7 +88,6 @@ impl Relay {
         if !options.refuse_scheduled {
             relay.mapper.accept_scheduled_rows();
         }
-        relay.mapper.identifies_tables = options.sent_rows;
         if options.tracing {
             relay.cx.telemetry.traced = Some(Vec::new());
             relay.mapper.keep_traceparents();

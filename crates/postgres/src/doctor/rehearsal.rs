@@ -237,7 +237,7 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
                 Box::pin(prune::rehearsal::prune(admin, target, outbox, retention, limits)).await?
             }
             (Feature::Marking(marking), _) => {
-                Box::pin(prune::rehearsal::mark(admin, outbox, marking)).await?
+                Box::pin(prune::rehearsal::mark(admin, target, outbox, marking)).await?
             }
             _ => rehearse_copy(admin, target, outbox).await.map(|()| None)?,
         });
@@ -286,9 +286,11 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                 identifying_expressions(&outbox) + &outbox.due_time().unwrap_or_default()
             }
             Feature::Marking(marking) => {
-                if let Some(column) = marking.column() {
+                if marking.column().is_some() {
                     needs.table(&outbox.name, &["select"]);
-                    needs.column_update(&outbox, column);
+                    for column in target.marked_columns() {
+                        needs.column_update(&outbox, column);
+                    }
                 } else {
                     needs.table(&outbox.name, &["select", "update", "delete"]);
                 }

@@ -7,8 +7,9 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::operator::column_values::enum_labels;
 use crate::operator::table_sample::TypeClass;
 use crate::source;
+use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::target::{Marking, RelayTarget};
+use crate::sql::target::{MarkValue, Marking, RelayTarget};
 
 /// Fails if `outbox.only` can match no row of any table, so that every event would be ignored.
 pub async fn check_filter_values(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
@@ -60,15 +61,9 @@ pub async fn check_status_values(admin: &Admin, target: &RelayTarget) -> Result<
     for outbox in describe(admin, target).await? {
         let Some(type_id) = outbox.find_column(column).map(|column| column.type_id) else { continue };
         let labels = enum_labels(admin, type_id).await?;
-        let is_possible = |value: &String| match TypeClass::of(type_id) {
-            TypeClass::Integer => value.parse::<i64>().is_ok(),
-            TypeClass::Decimal => value.parse::<f64>().is_ok(),
-            TypeClass::Bool => filter_can_match(type_id, value),
-            _ => labels.is_empty() || labels.contains(value),
-        };
         let unpublished = unpublished.iter().flatten().map(|value| ("unpublished_values", value));
         let mut values = [("published_value", published)].into_iter().chain(unpublished);
-        if let Some((key, value)) = values.find(|(_, value)| !is_possible(value)) {
+        if let Some((key, value)) = values.find(|(_, value)| !can_hold(type_id, &labels, value)) {
             let what = format!("outbox.{key} has the value {value:?}, which no row can have");
             let why = format!(
                 "the column {column:?} of {} holds {}",
@@ -79,6 +74,43 @@ pub async fn check_status_values(admin: &Admin, target: &RelayTarget) -> Result<
         }
     }
     Ok(())
+}
+
+/// Fails if a column of `outbox.published_also` cannot hold its value.
+pub async fn check_further_marks(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let Some(marking) = target.marking().filter(|_| !target.further_marks().is_empty()) else {
+        return Ok(());
+    };
+    for outbox in describe(admin, target).await? {
+        Mark::find(&outbox, marking)?.with_further(&outbox, target.further_marks())?;
+        for mark in target.further_marks() {
+            let (MarkValue::Constant(value), Some(column)) = (&mark.value, outbox.find_column(&mark.column))
+            else {
+                continue;
+            };
+            let labels = enum_labels(admin, column.type_id).await?;
+            if !can_hold(column.type_id, &labels, value) {
+                let what = format!("outbox.published_also has the value {value:?}, which no row can have");
+                let why = format!(
+                    "the column {:?} of {} holds {}",
+                    column.name,
+                    outbox.name,
+                    possible_values(column.type_id, &labels)
+                );
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why).into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn can_hold(type_id: u32, labels: &[String], value: &String) -> bool {
+    match TypeClass::of(type_id) {
+        TypeClass::Integer => value.parse::<i64>().is_ok(),
+        TypeClass::Decimal => value.parse::<f64>().is_ok(),
+        TypeClass::Bool => filter_can_match(type_id, value),
+        _ => labels.is_empty() || labels.contains(value),
+    }
 }
 
 /// Describes the tables that exist, without reading them.

@@ -13,13 +13,19 @@ use crate::preflight::untrusted_code::Access;
 const VALUES_MAX: u32 = 100;
 
 /// Reads the default of the column $2 of the table with OID $1 if that is a constant, and the strings in the check constraints
-/// that concern only that column.
+/// that concern only that column. `allowed` has the values of a constraint on the column or its domain that is a plain list.
 const DECLARED: &str = r"
 select (select coalesce(m[1], m[2])
-    from pg_attrdef d, regexp_match(pg_get_expr(d.adbin, d.adrelid), '^(?:''([^'']*)''::.*|(\d+))$') m
+    from pg_attrdef d, regexp_match(pg_get_expr(d.adbin, d.adrelid), '^(?:''([^'']*)''::.*|(\d+|true|false))$') m
     where d.adrelid = a.attrelid and d.adnum = a.attnum) as default_value,
   array(select m[1] from pg_constraint k, regexp_matches(pg_get_constraintdef(k.oid), '''([^'']*)''', 'g') m
-    where k.conrelid = a.attrelid and k.contype = 'c' and k.conkey = array[a.attnum]) as checked
+    where k.conrelid = a.attrelid and k.contype = 'c' and k.conkey = array[a.attnum]) as checked,
+  array(select replace(coalesce(m[1], m[2]), repeat(chr(39), 2), chr(39))
+    from pg_constraint k,
+      substring(pg_get_constraintdef(k.oid) from '^CHECK \(+[^ ()]+(?:\)::text)? = ANY \(+ARRAY\[([^]]*)\][^ ]*$') list,
+      regexp_matches(list, $$'((?:[^']|'')*)'|(\d+)$$, 'g') m
+    where k.contype = 'c' and (k.conrelid = a.attrelid and k.conkey = array[a.attnum] or k.contypid = a.atttypid)) as allowed,
+  a.atthasdef as has_default
 from pg_attribute a where a.attrelid = $1::oid and a.attname = $2";
 
 /// What the catalog says about the values of a column.
@@ -29,6 +35,10 @@ pub struct DeclaredValues {
     pub default: Option<String>,
     /// The labels of its enum type, and the strings in its check constraints.
     pub listed: Vec<String>,
+    /// The only values that a check constraint accepts. The list is empty if there is no such constraint.
+    pub allowed: Vec<String>,
+    /// Whether the column has a default, constant or not.
+    pub has_default: bool,
 }
 
 /// Reads the declared values of a column from the catalog.
@@ -40,9 +50,18 @@ pub async fn declared_values(
     let Some(column) = table.outbox.find_column(name) else { return Ok(DeclaredValues::default()) };
     let mut listed = enum_labels(admin, column.type_id).await?;
     let oid = table.outbox.oid.to_string();
-    let row = admin.query("inspect the table", Operation::Operate, DECLARED, &[&oid, name]).await?.pop();
-    listed.extend(row.iter().flat_map(|row| row.get::<_, Vec<String>>("checked")));
-    Ok(DeclaredValues { default: row.and_then(|row| row.get("default_value")), listed })
+    let Some(row) =
+        admin.query("inspect the table", Operation::Operate, DECLARED, &[&oid, name]).await?.pop()
+    else {
+        return Ok(DeclaredValues::default());
+    };
+    listed.extend(row.get::<_, Vec<String>>("checked"));
+    Ok(DeclaredValues {
+        default: row.get("default_value"),
+        listed,
+        allowed: row.get("allowed"),
+        has_default: row.get("has_default"),
+    })
 }
 
 /// The labels of an enum type in their order. The list is empty for any other type.

@@ -1,6 +1,6 @@
 //! Collects what the database knows about some events, for `postrider find`.
 //!
-//! A row counts as passed under the rule by which it is marked as published ([`crate::prune::delivered`]), applied to one
+//! A row counts as passed under the rule by which it is pruned ([`crate::prune::delivered`]), applied to one
 //! relay. The quarantine is read afterwards, so it has the row of every passed event that was not delivered.
 
 mod outstanding;
@@ -16,8 +16,10 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
-use crate::prune::skipped::{may_be_skipped, may_have_changed};
+use crate::prune::skipped::{may_be_given_up, may_be_skipped, may_have_changed};
+use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::table_key::{TableKey, has_receipts};
 use crate::sql::quote::text_array;
 use crate::sql::state::RowState::Delivered;
 use crate::sql::target::RelayTarget;
@@ -28,6 +30,10 @@ use crate::{preflight, prune};
 pub enum RowProof {
     /// The relay has delivered the event or stored it in the quarantine table.
     Passed,
+    /// The row is marked as published, or has a receipt.
+    Marked,
+    /// The relay marks rows and has passed this one, but has no receipt for it.
+    Unmarked,
     /// The relay has not acknowledged the row yet.
     NotPassed,
     /// The row is in this gap or after its start.
@@ -103,7 +109,9 @@ pub async fn find_events(
     let is_active = has_active_relay(admin, target).await?;
     let limits = prune::own_limits(admin, target, is_active).await?;
     let mut passed = std::collections::BTreeMap::new();
+    let mut marks = std::collections::BTreeMap::new();
     for outbox in &outboxes {
+        marks.insert(outbox.oid, mark_evidence(admin, target, outbox).await?);
         if let Ok(limits) = &limits {
             passed.insert(outbox.oid, limits.passed_rows(admin, outbox).await?.condition);
         }
@@ -113,8 +121,9 @@ pub async fn find_events(
     let evidence = |outbox: &Outbox| {
         let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
         format!(
-            "{passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
+            "{} as is_marked, {passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
              {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us, {} as now_us",
+            marks[&outbox.oid],
             full_xid("o.xmin"),
             cancelled_us(outbox),
             may_be_skipped(slot, outbox),
@@ -126,10 +135,13 @@ pub async fn find_events(
     let judge = |row: OutboxRow, result: &tokio_postgres::Row| {
         on_row(&row, result.get("now_us"));
         let (xid, relation) = (result.get("xid"), result.get("relation"));
+        let is_marked = result.get::<_, Option<bool>>("is_marked");
         let proof = match (&limits, gap_of(&gaps, relation, xid)) {
             (Err(problem), _) => RowProof::Unusable(problem.clone()),
             (_, Some(gap)) => RowProof::Gap(gap.clone()),
+            _ if is_marked == Some(true) => RowProof::Marked,
             _ if result.get("may_be_skipped") => RowProof::Skipped,
+            _ if is_marked == Some(false) && result.get("passed") => RowProof::Unmarked,
             _ if result.get("passed") => RowProof::Passed,
             _ => RowProof::NotPassed,
         };
@@ -159,6 +171,25 @@ pub async fn find_events(
     stored.dedup_by_key(|row| row.event.position);
     let now = admin.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
     Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
+}
+
+/// An SQL expression that is true if a mark or a receipt shows that the row `o` was sent, and false if the row has neither
+/// and the relay does not store its event. It is null if the marks prove nothing.
+async fn mark_evidence(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<String, Error> {
+    if let Some(Ok(mark)) = target.marking().map(|marking| Mark::find(outbox, marking))
+        && has_receipts(admin, "select").await?
+        && let Some(key) = TableKey::find_unique(admin, target, outbox).await?
+    {
+        let slot = target.slot();
+        return Ok(format!(
+            "case when {} then true when {} then nullif(not {}, false) when not {} then false end",
+            key.has_receipt(slot),
+            mark.is_marked,
+            may_be_given_up(slot, outbox),
+            key.is_tracked(slot)
+        ));
+    }
+    Ok("null::boolean".to_owned())
 }
 
 /// The gap that may contain a row which the transaction `xid` has written to `relation`.

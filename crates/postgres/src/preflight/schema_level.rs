@@ -24,6 +24,8 @@ impl SchemaLevel {
     pub(crate) const TIMERS: Self = Self(8);
     /// Release 0.4.0 adds `postrider.decide`, and the columns `last_decision` and `decisions_seen`.
     pub(crate) const DECISIONS: Self = Self(9);
+    /// Release 0.8.0 adds `postrider.receipt` and the column `row_key`.
+    pub(crate) const RECEIPTS: Self = Self(12);
 
     /// An SQL expression for the level. It reads only the catalog, so it needs no privilege.
     pub(crate) const SQL: &str = "greatest(0,

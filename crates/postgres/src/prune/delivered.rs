@@ -286,9 +286,19 @@ pub(super) async fn quarantined_rows(
     outbox: &Outbox,
     limits: &Limits,
 ) -> Result<String, Error> {
+    quarantined_rows_among(admin, outbox, limits, "true").await
+}
+
+/// Like [`quarantined_rows`], for the stored events `q` that satisfy `among`.
+pub(super) async fn quarantined_rows_among(
+    admin: &Admin,
+    outbox: &Outbox,
+    limits: &Limits,
+    among: &str,
+) -> Result<String, Error> {
     let (what, point) = ("read the quarantine", limits.point);
     let scheduled = if point.is_for_marking { " or q.state = 'scheduled'" } else { "" };
-    let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled})");
+    let undelivered = format!("from postrider.quarantine q where ({KEPT}{scheduled}) and {among}");
     let id = outbox.part(Role::Id);
     let stored_id = if point.has_coverage { "q.outbox_id" } else { "q.message_id" };
     let unidentified = if id.is_some() && point.has_coverage { "q.outbox_id is null" } else { "true" };

@@ -1,216 +1,279 @@
 //! Marks or deletes delivered rows as an application's own poller did, so that its cleanup job keeps working and the poller can
-//! take over again.
+//! be started again.
+//!
+//! A mark permits deletion, so it needs a *receipt*: a row of `postrider.receipt` with the key of the outbox row. The relay
+//! calls [`write_receipts`] before it acknowledges the events that it has sent from memory. A stored event keeps the key in its
+//! quarantine row, and a trigger writes the receipt when the event is finished. A [`Marker`] then consumes the receipts.
 
-use std::collections::BTreeMap;
+mod acknowledged;
+mod by_key;
+mod by_position;
+mod catch_up;
+mod horizon;
+mod left_out;
+mod receipts;
+pub(super) mod table;
 
-use postrider_relay::RowFilter;
-use postrider_relay::internal::SentRow;
-use tokio_postgres::Row;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
-use super::delivered::{DeliveredXid, Limits, published_xid, published_xid_after_stop, quarantined_rows};
-use super::retry::{SETTINGS, retry_while_locked};
-use super::skipped::undecided_rows;
-use super::{selection, sent_rows};
+use postrider_relay::internal::{KeyColumns, SentRow};
+use postrider_relay::{FollowedTable, RowFilter};
+
+use self::acknowledged::Acknowledged;
+use self::horizon::Horizon;
+use self::receipts::{BATCH, Batch, Outcome};
+use self::table::Table;
+use super::retry::SETTINGS;
+use super::selection;
+use super::skipped::history::History;
 use crate::connect::admin::Admin;
-use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
-use crate::preflight::untrusted_code::Access;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::outbox_table::Outbox;
-use crate::sql::quote::quoted;
-use crate::sql::target::{Marking, RelayTarget};
-use crate::{preflight, source};
+use crate::source;
+use crate::source::backfill::table_key::TableKey;
+use crate::sql::target::{Marking, RelayTarget, TableName};
 
-/// Each batch is its own transaction, so that row locks are short.
-const FETCH_BATCH: &str = "fetch 1000 from unmarked";
+pub use left_out::{LeftOut, Purpose, give_up_left_out_rows};
+pub use receipts::{Unmarked, delete_orphaned_receipts, keeps_receipts, write_receipts};
 
-/// The inputs of one pass over the unmarked rows.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MarkPass<'a> {
-    /// Only the rows that match are marked.
-    pub filter: Option<&'a RowFilter>,
-    /// Rows whose events the relay has sent and acknowledged in its current session.
-    pub sent: &'a [SentRow],
-    /// The relay has stopped, so the pass does not wait for it.
-    pub is_last: bool,
-    /// The latest [`Marked::point`] of that session.
-    pub earlier: Option<DeliveredXid>,
+const WHAT: &str = "mark the published rows";
+
+/// A pass ends after this long, so that its result is reported while a backlog lasts.
+const PASS_TIME: Duration = Duration::from_secs(10);
+
+/// The most rows that are remembered while receipts cannot be stored. Older ones are marked by the relay's position.
+pub const REMEMBERED_MAX: usize = 100_000;
+
+/// The target with the tables that a session reads besides the configured ones, because `init` has added them.
+pub fn with_followed_tables(target: &RelayTarget, followed: &[FollowedTable]) -> RelayTarget {
+    let mut tables = target.tables().to_vec();
+    for table in followed {
+        let name = TableName { schema: table.name.schema.to_string(), table: table.name.name.to_string() };
+        if !tables.contains(&name) {
+            tables.push(name);
+        }
+    }
+    target.with_tables(tables)
 }
 
-/// The result of a pass.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Marked {
-    /// The number of rows that were marked.
-    pub rows: u64,
-    /// The point that the relays were compared with, if any row was unmarked.
-    pub point: Option<DeliveredXid>,
+/// A warning if the target has an archive that its delivered rows never reach.
+pub fn bypassed_archive(target: &RelayTarget) -> Option<FatalProblem> {
+    let archive = target.archive().filter(|_| target.marking() == Some(&Marking::Delete))?;
+    let what = format!("outbox.delete_published deletes rows without copying them to {archive}");
+    let why = "prune.archive_table applies only to pruning; to archive delivered rows, use prune.older_than instead";
+    Some(FatalProblem::new(Reason::ExistingRows, what, why))
 }
 
-/// Marks the delivered rows that match `filter`, and returns their number. See [`mark_rows`].
+/// Returns the key of each table that has one. This needs no privilege on the tables.
+pub async fn key_columns(admin: &Admin, target: &RelayTarget) -> Result<Vec<KeyColumns>, Error> {
+    let mut keys = Vec::new();
+    for name in target.tables() {
+        if let Some(outbox) = source::describe_outbox(admin, name, target.mapping()).await? {
+            keys.extend(TableKey::find(admin, target, &outbox).await?.map(|key| key.columns));
+        }
+    }
+    Ok(keys)
+}
+
+/// Records the settings, and finds the rows of events that were stored without a key. Call it before a session sends a stored
+/// event, because a delivered timer leaves no trace.
+pub async fn prepare(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    selection::follow(admin, target).await?;
+    if keeps_receipts(admin).await? {
+        catch_up::adopt_stored_events(admin, target, &Table::all(admin, target, None).await?).await?;
+    }
+    Ok(())
+}
+
+/// Marks the rows that the relays have passed and that match `filter`, and returns their number. This is for a program that
+/// runs the state machine itself, and therefore has no receipts.
 pub async fn mark_published(
     admin: &Admin,
     target: &RelayTarget,
     filter: Option<&RowFilter>,
 ) -> Result<u64, Error> {
-    Ok(mark_rows(admin, target, MarkPass { filter, ..MarkPass::default() }).await?.rows)
-}
-
-/// Marks the delivered rows. Use a dedicated connection, and discard it after an error.
-///
-/// A mark permits deletion, so it needs proof. A row has that if it is one of [`MarkPass::sent`], or if pruning would consider
-/// it delivered and it is not older than the relay. The second rule depends only on the database, so rows that were delivered
-/// just before a crash are marked after the restart.
-pub async fn mark_rows(admin: &Admin, target: &RelayTarget, pass: MarkPass<'_>) -> Result<Marked, Error> {
-    let Some(marking) = target.marking() else { return Ok(Marked::default()) };
-    let what = action(marking);
-    admin.set(what, SETTINGS).await?;
-    selection::follow(admin, target).await?;
-    let (mut rows, mut limits) = (0, None);
-    for outbox in source::outboxes(admin, target, target.mapping()).await? {
-        let (table, role) = (&outbox.name, quoted(&admin.0.server.user));
-        let marked = Box::pin(mark_table(admin, target, &outbox, marking, pass, &mut limits)).await;
-        rows += marked.map_err(|error| {
-            error.if_denied_on(&[&table.schema, &table.table], |problem| {
-                // Locking a row needs UPDATE.
-                let privileges =
-                    if *marking == Marking::Delete { "select, update, delete" } else { "select, update" };
-                problem.why = format!("role {role} must be able to read and change the outbox");
-                problem.cure = vec![
-                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
-                    format!("grant {privileges} on {table} to {role}"),
-                ];
-            })
-        })?;
-    }
-    Ok(Marked { rows, point: limits.map(|limits| limits.point) })
-}
-
-/// The name of the operation in error messages.
-pub(super) fn action(marking: &Marking) -> &'static str {
-    if *marking == Marking::Delete { "delete the published rows" } else { "fill outbox.published_at" }
-}
-
-/// The first table that has unmarked rows fills `limits` for the others.
-async fn mark_table(
-    admin: &Admin,
-    target: &RelayTarget,
-    outbox: &Outbox,
-    marking: &Marking,
-    pass: MarkPass<'_>,
-    limits: &mut Option<Limits>,
-) -> Result<u64, Error> {
-    let (what, mark) = (action(marking), Mark::find(outbox, marking)?);
-    preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
-    let unmarked = format!("from {} o where {}", outbox.from(), mark.is_unmarked);
-    // `published_xid` writes WAL, which an idle outbox should not cause.
-    if retry_while_locked(admin, what, &format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
+    if target.marking().is_none() {
         return Ok(0);
     }
-    let limits = if let Some(limits) = limits {
-        limits
-    } else {
-        let point = if pass.is_last {
-            published_xid_after_stop(admin, target, pass.earlier).await?
-        } else {
-            published_xid(admin, target).await?
-        };
-        limits.insert(Limits::read(admin, target, point).await?)
-    };
-    // Check again, because the wait for the relays can take seconds.
-    preflight::require_trusted_code(admin, &outbox.name, Access::of(marking))
-        .await
-        .map_err(|error| Error::outage(what, error))?;
-    let mut delivered = limits.passed_rows(admin, outbox).await?.condition;
-    if let Some(undecided) = undecided_rows(admin, target.slot(), outbox).await? {
-        delivered = format!("{delivered} and not {undecided}");
+    admin.set(WHAT, SETTINGS).await?;
+    selection::assume_unchanged(admin, target).await?;
+    selection::follow(admin, target).await?;
+    let (mut rows, mut horizon, mut failure) = (0, Horizon::default(), None);
+    for table in Table::all(admin, target, filter).await? {
+        let written = Box::pin(by_position::mark(&table, &mut horizon)).await?;
+        rows += written.rows;
+        failure = failure.or(written.errors.into_values().next());
     }
-    let ids = sent_rows::ids_in(admin, target, outbox, pass.sent).await?;
-    if let (Some(_), Some(id)) = (&ids, outbox.id_text()) {
-        delivered = format!("{id} in (select json_array_elements_text($1::json)) or {delivered}");
+    failure.map_or(Ok(rows), |error| Err(Error::Outage(error)))
+}
+
+/// The result of [`Marker::pass`].
+#[derive(Debug, Default)]
+pub struct Pass {
+    /// The rows that are left.
+    pub unmarked: Unmarked,
+    /// Whether the pass has finished any row.
+    pub has_progressed: bool,
+    /// Whether it has ended only because its time was up.
+    pub has_more: bool,
+}
+
+/// Marks rows during one session. After a failover, a key or a position that it remembers may belong to another row.
+#[derive(Default)]
+pub struct Marker {
+    /// The sent rows for which no receipt could be stored.
+    remembered: VecDeque<SentRow>,
+    horizon: Horizon,
+    /// A pass has checked the tables and the stored events without an error.
+    is_prepared: bool,
+    has_begun: bool,
+}
+
+impl Marker {
+    /// Takes rows in place of [`write_receipts`], while [`keeps_receipts`] is false.
+    pub fn remember(&mut self, rows: impl IntoIterator<Item = SentRow>) {
+        self.remembered.extend(rows);
+        self.remembered.drain(..self.remembered.len().saturating_sub(REMEMBERED_MAX));
     }
-    let quarantined = quarantined_rows(admin, outbox, limits).await?;
-    let mut inputs = outbox.clone();
-    inputs.columns.retain(|column| pass.filter.is_some_and(|filter| filter.reads(&column.name)));
-    let types: Vec<_> = inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
-    let declare = format!(
-        "declare unmarked cursor with hold for
-         select o.tableoid, o.ctid::text, o.xmin::text, {} as inputs {unmarked} and ({delivered}) and not ({quarantined})",
-        inputs.bytes(admin.0.encoding)
-    );
-    // A pooler can run each transaction in a different session, so the cursor must be used within one transaction.
-    let pooled = admin.0.client.pooled;
-    if pooled {
-        admin.begin(what).await?;
+
+    /// Whether a receipt or an operator's decision is waiting for a pass. This does not read the outbox.
+    pub async fn has_work(&self, admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+        Ok(!self.is_prepared
+            || !self.remembered.is_empty()
+            || keeps_receipts(admin).await?
+                && (receipts::are_waiting(admin, target.slot()).await?
+                    || History::read(admin, target.slot())
+                        .await?
+                        .is_some_and(|history| catch_up::is_due(&history, target))))
     }
-    source::create_helper_functions(admin, what, &declare).await?;
-    retry_while_locked(admin, what, &declare, ids.as_deref().as_slice()).await?;
-    let statement = mark_statement(outbox, &mark);
-    let mut marked = 0;
-    loop {
-        let rows = retry_while_locked(admin, what, FETCH_BATCH, &[]).await?;
-        if rows.is_empty() {
-            admin.batch(what, Operation::Relay, "close unmarked").await?;
-            if pooled {
-                admin.end(what, "commit").await?;
+
+    /// Whether the relay's record says that it has left out rows, so that [`LeftOut::find`] is worth a scan.
+    pub async fn expects_left_out_rows(admin: &Admin, slot: &str) -> Result<bool, Error> {
+        Ok(History::read(admin, slot).await?.is_some_and(|history| history.has_undecided_rows()))
+    }
+
+    /// Marks what can be marked now. `is_last` says that the relay has stopped. Use a dedicated connection, and discard it after
+    /// an error. The future can be dropped at any point.
+    pub async fn pass(
+        &mut self,
+        admin: &Admin,
+        target: &RelayTarget,
+        filter: Option<&RowFilter>,
+        is_last: bool,
+    ) -> Result<Pass, Error> {
+        admin.set(WHAT, SETTINGS).await?;
+        self.horizon.begin_pass(is_last);
+        let (has_receipts, mut pass) = (keeps_receipts(admin).await?, Pass::default());
+        if !self.has_begun {
+            selection::follow(admin, target).await?;
+        }
+        if has_receipts && (is_last || !self.has_begun) {
+            receipts::make_due(admin, target.slot()).await?;
+        }
+        self.has_begun = true;
+        let tables = match Table::all(admin, target, filter).await {
+            Err(error) if has_receipts => {
+                pass.unmarked = Unmarked::count_and_trim(admin, target.slot()).await?;
+                pass.unmarked.error = Some(error.to_string());
+                return Ok(pass);
             }
-            return Ok(marked);
+            tables => tables?,
+        };
+        // A missing privilege on one table must not keep the rows of another from being marked.
+        let problem = Box::pin(self.catch_up(admin, target, &tables, has_receipts)).await.err();
+        let acknowledged = Acknowledged::read(admin, target).await?;
+        if has_receipts {
+            pass = Box::pin(self.consume_receipts(admin, target, &tables, acknowledged)).await?;
         }
-        let mut by_partition = BTreeMap::<u32, (Vec<&str>, Vec<&str>)>::new();
-        for row in &rows {
-            if pass.filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>("inputs"))) {
-                let (ctids, xmins) = by_partition.entry(row.get("tableoid")).or_default();
-                ctids.push(row.get("ctid"));
-                xmins.push(row.get("xmin"));
+        self.consume_remembered(&tables, acknowledged, &mut pass).await;
+        let mut failed = 0;
+        for table in tables.iter().filter(|table| !has_receipts || table.unique_key().is_none()) {
+            let error = match Box::pin(by_position::mark(table, &mut self.horizon)).await {
+                Ok(written) => {
+                    pass.has_progressed |= written.rows > 0;
+                    failed += written.errors.len() as u64;
+                    written.errors.into_values().next()
+                }
+                Err(error) => Some(error.to_string()),
+            };
+            pass.unmarked.error = pass.unmarked.error.or(error);
+        }
+        // A row that has failed here may also have a receipt.
+        pass.unmarked.rows = pass.unmarked.rows.max(failed);
+        pass.unmarked.error = problem.map(|error| error.to_string()).or(pass.unmarked.error);
+        Ok(pass)
+    }
+
+    async fn catch_up(
+        &mut self,
+        admin: &Admin,
+        target: &RelayTarget,
+        tables: &[Table<'_>],
+        has_receipts: bool,
+    ) -> Result<(), Error> {
+        let is_due = |history: &History| has_receipts && catch_up::is_due(history, target);
+        if self.is_prepared && !History::read(admin, target.slot()).await?.as_ref().is_some_and(is_due) {
+            return Ok(());
+        }
+        for table in tables {
+            table.check().await?;
+        }
+        if has_receipts {
+            catch_up::adopt_stored_events(admin, target, tables).await?;
+        }
+        if let Some(history) = History::read(admin, target.slot()).await?.filter(is_due) {
+            catch_up::issue_receipts(admin, target, tables, &history).await?;
+        }
+        self.is_prepared = true;
+        Ok(())
+    }
+
+    /// Alternates between new and postponed receipts. The latter get another batch only if the previous one was of use.
+    async fn consume_receipts(
+        &mut self,
+        admin: &Admin,
+        target: &RelayTarget,
+        tables: &[Table<'_>],
+        acknowledged: Acknowledged,
+    ) -> Result<Pass, Error> {
+        let (slot, started, mut has_progressed) = (target.slot(), Instant::now(), false);
+        let mut consume = async |batch: Batch| {
+            let outcomes = by_key::mark(tables, &batch.keys(), &mut self.horizon).await;
+            batch.settle(admin, &outcomes).await?;
+            has_progressed |= outcomes.contains(&Outcome::Done);
+            Ok::<_, Error>(outcomes)
+        };
+        let (mut has_new, mut has_due) = (true, true);
+        while (has_new || has_due) && started.elapsed() < PASS_TIME {
+            has_new = consume(Batch::untried(admin, slot, acknowledged).await?).await?.len() == BATCH;
+            if has_due {
+                let outcomes = consume(Batch::due(admin, slot).await?).await?;
+                has_due = outcomes.len() == BATCH && outcomes.contains(&Outcome::Done);
             }
         }
-        for (partition, (ctids, xmins)) in by_partition {
-            let parameters = [&*partition.to_string(), &ctids.join(" "), &xmins.join(" ")];
-            marked += count_marks(&retry_while_locked(admin, what, &statement, &parameters).await?);
-        }
+        Ok(Pass {
+            unmarked: Unmarked::count_and_trim(admin, slot).await?,
+            has_progressed,
+            has_more: has_new || has_due,
+        })
     }
-}
 
-/// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids, and $3 their
-/// transaction ids, because a newer row may have reused a ctid. Pass the statement's result to [`count_marks`].
-pub(super) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
-    let (table, lock) = (outbox.from(), mark.lock());
-    let condition = format!(
-        "o.tableoid = $1::oid and o.ctid = any (array(
-           select o.ctid from {table} o where o.tableoid = $1::oid and o.ctid = any (string_to_array($2, ' ')::tid[])
-             and o.xmin::text in (select unnest(string_to_array($3, ' '))) {lock}))"
-    );
-    mark.statement(table, &condition)
-}
-
-/// Counts the changed rows that are now marked.
-pub(super) fn count_marks(changed: &[Row]) -> u64 {
-    changed.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
-}
-
-/// Describes the unmarked rows that the relay will neither send nor mark, because they are older than it. Returns nothing if
-/// the search takes more than a few seconds.
-pub async fn check_older_rows(admin: &Admin, target: &RelayTarget) -> Result<Vec<FatalProblem>, Error> {
-    const WHAT: &str = "look for rows that are older than the relay";
-    let (Some(marking), mut problems) = (target.marking(), Vec::new()) else { return Ok(Vec::new()) };
-    for outbox in source::outboxes(admin, target, target.mapping()).await? {
-        let Some(undecided) = undecided_rows(admin, target.slot(), &outbox).await? else { continue };
-        let is_unmarked = Mark::find(&outbox, marking)?.is_unmarked;
-        let search = format!("select from {} o where {is_unmarked} and {undecided} limit 1", outbox.from());
-        let search = async {
-            source::create_helper_functions(admin, WHAT, &search).await?;
-            admin.exists(WHAT, Operation::Relay, &search, &[]).await
-        };
-        match admin.rehearse(WHAT, search).await {
-            Ok(true) => {}
-            Ok(false) => continue,
-            Err(error) if error.is_cancelled() || error.is_conflict() => continue,
-            Err(error) => return Err(error),
+    /// Tries each remembered row once. If that fails, the row is left to the relay's position.
+    async fn consume_remembered(
+        &mut self,
+        tables: &[Table<'_>],
+        acknowledged: Acknowledged,
+        pass: &mut Pass,
+    ) {
+        let rows = self.remembered.iter().filter(|row| acknowledged.contains(row.position));
+        let keys: Vec<_> = rows.map(|row| serde_json::from_str(&row.key).ok()).collect();
+        for keys in keys.chunks(BATCH) {
+            let outcomes = by_key::mark(tables, keys, &mut self.horizon).await;
+            for error in outcomes.iter().filter_map(Outcome::error) {
+                pass.unmarked = Unmarked { rows: pass.unmarked.rows + 1, error: Some(error.to_owned()) };
+            }
+            pass.has_progressed = true;
         }
-        let what = format!("{} has unsent rows that may be older than the relay", outbox.name);
-        let why = "the relay neither sends nor marks them, and the same applies to rows that earlier settings left out; to \
-            take over from your poller, stop it and run postrider init --existing publish; otherwise send the rows with \
-            postrider replay if they are needed, and then let the relay mark them with postrider init --existing skip";
-        problems.push(FatalProblem::new(Reason::ExistingRows, what, why));
+        self.remembered.retain(|row| !acknowledged.contains(row.position));
     }
-    Ok(problems)
 }

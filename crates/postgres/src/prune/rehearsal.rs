@@ -9,7 +9,7 @@ use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
 use super::delivered::{Limits, quarantined_rows};
-use super::mark::{action, count_marks, mark_statement};
+use super::mark::table::{action, count_marks, mark_statement};
 use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
 use super::outbox::{require_prunable_safely, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -134,22 +134,35 @@ pub(crate) async fn prune(
     };
     let sample = admin.rehearse(WHAT, delete).await;
     let sample = sample.map_err(|error| with_grants(error, table, target.archive(), &admin.0.server.user))?;
-    if let Some(Sample { relation, .. }) = &sample
-        && let Some(key) =
-            admin.query(WHAT, Operation::Relay, REFERRERS, &[&relation.to_string()]).await?.first()
-    {
-        let (name, referrer): (&str, &str) = (key.get("name"), key.get("referrer"));
-        let cause = format!("the foreign key {name} forbids deleting the rows that {referrer} refers to");
-        return Err(Error::outage(WHAT, cause));
-    }
+    require_no_referrer(admin, WHAT, sample.as_ref()).await?;
     let statement = format!("delete from {} returning true", stand_in(outbox));
     let change = Change { what: WHAT, event: ON_DELETE, is_constrained: false, statement };
     Ok(try_on_copy(admin, outbox, sample.as_ref(), change).await?.or(untried))
 }
 
+/// Fails if a foreign key can forbid deleting rows of the sample's table.
+async fn require_no_referrer(admin: &Admin, what: &str, sample: Option<&Sample>) -> Result<(), Error> {
+    let Some(Sample { relation, .. }) = sample else { return Ok(()) };
+    let Some(key) = admin.query(what, Operation::Relay, REFERRERS, &[&relation.to_string()]).await?.pop()
+    else {
+        return Ok(());
+    };
+    let (name, referrer): (&str, &str) = (key.get("name"), key.get("referrer"));
+    Err(Error::outage(
+        what,
+        format!("the foreign key {name} forbids deleting the rows that {referrer} refers to"),
+    ))
+}
+
 /// Tries to mark a row that is not marked.
-pub(crate) async fn mark(admin: &Admin, outbox: &Outbox, marking: &Marking) -> Result<Untried, Error> {
-    let (what, mark) = (action(marking), Mark::find(outbox, marking)?);
+pub(crate) async fn mark(
+    admin: &Admin,
+    target: &RelayTarget,
+    outbox: &Outbox,
+    marking: &Marking,
+) -> Result<Untried, Error> {
+    let (what, mark) =
+        (action(marking), Mark::find(outbox, marking)?.with_further(outbox, target.further_marks())?);
     preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
     let statement = mark_statement(outbox, &mark);
     admin.rehearse(what, admin.query(what, Operation::Relay, &statement, &["0", "", ""])).await?;
@@ -163,13 +176,17 @@ pub(crate) async fn mark(admin: &Admin, outbox: &Outbox, marking: &Marking) -> R
         }
         sample => sample?,
     };
-    let (event, is_constrained) = match marking.column() {
-        Some(column) => {
-            let parameters = [&outbox.oid.to_string(), column];
-            (ON_UPDATE, admin.exists(what, Operation::Relay, CONSTRAINTS, &parameters).await?)
-        }
-        None => (ON_DELETE, false),
+    let event = if *marking == Marking::Delete {
+        require_no_referrer(admin, what, sample.as_ref()).await?;
+        ON_DELETE
+    } else {
+        ON_UPDATE
     };
+    let mut is_constrained = false;
+    for column in target.marked_columns() {
+        is_constrained |=
+            admin.exists(what, Operation::Relay, CONSTRAINTS, &[&outbox.oid.to_string(), column]).await?;
+    }
     let statement = mark.statement(&stand_in(outbox), "true");
     try_on_copy(admin, outbox, sample.as_ref(), Change { what, event, is_constrained, statement }).await
 }

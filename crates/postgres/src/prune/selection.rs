@@ -1,13 +1,11 @@
 //! Records which rows the settings select, because a row that was left out must not count as delivered when it is selected later.
 
-use serde_json::json;
-
 use super::retry::STATEMENT_LIMIT;
 use super::skipped::Skipped;
+use super::skipped::history::{History, Marks, Selection};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
+use crate::error::{Error, FatalProblem, Reason};
 use crate::source;
 use crate::source::backfill::mark::Mark;
 use crate::sql::quote::{double_quoted, literal};
@@ -16,21 +14,33 @@ use crate::sql::target::{Marking, RelayTarget};
 const WHAT: &str = "record which rows are selected";
 
 /// The filters, and the values of a status column that are sent.
-fn describe(target: &RelayTarget) -> String {
-    let mut only: Vec<_> = target.filter_values().collect();
+fn describe(target: &RelayTarget) -> Selection {
+    let mut only: Vec<_> =
+        target.filter_values().map(|(column, text)| (column.to_owned(), text.to_owned())).collect();
     only.sort_unstable();
     let values = match target.marking() {
         Some(Marking::Status { unpublished, .. }) => unpublished.as_slice(),
         _ => &[],
     };
-    json!({"only": only, "values": values}).to_string()
+    Selection { only, values: values.to_vec() }
 }
 
-/// Records the settings of a new relay's backfill, and whether it has left out rows that are not marked as published.
-pub async fn record_first_selection(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let Some(marking) = target.marking() else { return Ok(()) };
-    store(admin, target).await?;
-    let Marking::Status { column, published, .. } = marking else { return Ok(()) };
+/// Records the settings of a new relay, and the rows that it does not send. `skipped` is `None` if it has a backfill.
+pub async fn record_set_up(
+    admin: &Admin,
+    target: &RelayTarget,
+    skipped: Option<Skipped<'_>>,
+) -> Result<(), Error> {
+    let marks =
+        Marks { column: marked_column(target), since_set_up: target.marking().is_some(), lacks_route: false };
+    History::update(admin, target.slot(), |history| {
+        (history.selection, history.marks) = (Some(describe(target)), Some(marks.clone()));
+    })
+    .await?;
+    if let Some(rows) = skipped {
+        return rows.record(admin, target.slot()).await;
+    }
+    let Some(marking @ Marking::Status { column, published, .. }) = target.marking() else { return Ok(()) };
     for outbox in source::outboxes(admin, target, target.mapping()).await? {
         let left_out = format!(
             "select from {} o where ({}) is not true and o.{} is distinct from {} limit 1",
@@ -48,19 +58,77 @@ pub async fn record_first_selection(admin: &Admin, target: &RelayTarget) -> Resu
 
 /// Records the current settings. If they may select rows that the previous ones left out, the existing rows become undecided.
 pub(super) async fn follow(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING {
-        return Ok(());
+    let (slot, new) = (target.slot(), describe(target));
+    let Some(history) = History::read(admin, slot).await? else { return Ok(()) };
+    let left_out = match &history.selection {
+        Some(old) if *old == new => return Ok(()),
+        Some(old) => is_wider(old, &new).then_some(Skipped::Undecided),
+        // A release before 0.7 may have filled this column, which must continue in a table without a key or an event time.
+        None if matches!(target.marking(), Some(Marking::Fill(_))) && !history.has_given_up() => {
+            Some(Skipped::Unrecorded)
+        }
+        None => Some(Skipped::Undecided),
+    };
+    if let Some(rows) = left_out {
+        rows.record(admin, slot).await?;
     }
-    let (compare, selection) = (include_str!("selection/compare.sql"), describe(target));
-    let changes = admin.query(WHAT, Operation::Relay, compare, &[target.slot(), &selection]).await?;
-    let Some(change) = changes.first() else { return Ok(()) };
-    if change.get("is_wider") {
-        Skipped::Undecided.record(admin, target.slot()).await?;
-    }
-    store(admin, target).await
+    History::update(admin, slot, |history| {
+        history.selection = Some(new.clone());
+        // An operator has given up only the rows that were selected at the time.
+        for range in &mut history.ranges {
+            range.closed |= left_out.is_some();
+        }
+    })
+    .await
 }
 
-async fn store(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    let (statement, selection) = (include_str!("selection/store.sql"), describe(target));
-    admin.execute_with(WHAT, Operation::Relay, statement, &[target.slot(), &selection]).await.map(drop)
+/// Records the current settings as those that the relay has always had, unless others are recorded.
+pub(super) async fn assume_unchanged(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    History::update(admin, target.slot(), |history| _ = history.selection.get_or_insert(describe(target)))
+        .await
+}
+
+/// Records the start of a relay if its marking is off. Such a relay writes no receipts, so its delivered rows
+/// look like those that it has left out.
+pub async fn record_start_without_marks(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    if target.marking().is_some() {
+        return Ok(());
+    }
+    let Some(History { selection: Some(old), marks, .. }) = History::read(admin, target.slot()).await? else {
+        return Ok(());
+    };
+    if marks != Some(Marks::default()) {
+        History::update(admin, target.slot(), |history| history.marks = Some(Marks::default())).await?;
+    }
+    if old.only == describe(target).only { Ok(()) } else { follow(admin, target).await }
+}
+
+/// Records whether the backfill of `init` has failed because none of its rows reached a queue.
+pub async fn record_unrouted_backfill(admin: &Admin, slot: &str, has_failed: bool) -> Result<(), Error> {
+    History::update(admin, slot, |history| history.set_lacks_route(has_failed)).await
+}
+
+/// Fails after such a backfill. A relay that polls or recovers would send its rows again, drop them and mark them.
+pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    if target.marking().is_none() {
+        return Ok(());
+    }
+    let marks = History::read(admin, target.slot()).await?.and_then(|history| history.marks);
+    if !marks.is_some_and(|marks| marks.lacks_route) {
+        return Ok(());
+    }
+    let what = "none of the existing rows reached a queue when init sent them";
+    let why = "correct the route and send them again, or give them up with postrider init --existing skip";
+    Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish").into())
+}
+
+/// Whether `new` may select a row that `old` does not. An empty list restricts nothing.
+fn is_wider(old: &Selection, new: &Selection) -> bool {
+    let keeps_values = !new.values.is_empty() && new.values.iter().all(|value| old.values.contains(value));
+    !(old.values.is_empty() || keeps_values) || !(old.only.is_empty() || old.only == new.only)
+}
+
+/// The value of [`Marks::column`] for the current settings.
+pub(super) fn marked_column(target: &RelayTarget) -> Option<String> {
+    target.marking().map(|marking| marking.column().unwrap_or_default().to_owned())
 }

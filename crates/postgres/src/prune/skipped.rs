@@ -1,5 +1,8 @@
 //! Records which outbox rows a relay has passed without reading them, and recognizes those rows later.
 
+pub(super) mod history;
+
+use self::history::History;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
@@ -11,6 +14,10 @@ use crate::sql::quote::literal;
 
 const RECORD: &str = "record the skipped rows";
 
+/// A condition that holds if nobody has given up the range `s` of the relay `r`.
+const IS_UNDECIDED: &str = r#"coalesce(not s.given_up,
+    s.relation is null and s.from = 0 and (r.skipped @> '[{"given_up": true}]') is not true)"#;
+
 /// Rows that the relay does not send. They are recorded so that `find` does not report them as delivered.
 ///
 /// A range is recorded by transaction ids. An update or a table rewrite gives a row a later id, so a row beyond the range
@@ -21,6 +28,8 @@ pub enum Skipped<'a> {
     Existing,
     /// All rows that exist now. Nobody has decided about them, so they must not be marked as published.
     Undecided,
+    /// Like [`Self::Undecided`], but a row with a later transaction id and no event time counts as new.
+    Unrecorded,
     /// The rows that exist now and are updated later. A backfill has left some rows out, which an update can make unsent again.
     UpdatedLater,
     /// The rows that were written since the relay's last checkpoint.
@@ -36,7 +45,7 @@ impl Skipped<'_> {
             return Ok(());
         }
         let (numbers, at) = match self {
-            Self::Existing | Self::Undecided => ([None, Some(0), None], None),
+            Self::Existing | Self::Undecided | Self::Unrecorded => ([None, Some(0), None], None),
             // No transaction is below the end of this range, so only the event time selects its rows.
             Self::UpdatedLater => ([None, None, Some(0)], None),
             Self::SinceCheckpoint => ([None; 3], None),
@@ -44,7 +53,7 @@ impl Skipped<'_> {
         };
         let given_up = match (self, numbers) {
             (Self::Undecided | Self::UpdatedLater, _) => Some("false"),
-            (_, [None, Some(0), _]) => Some("true"),
+            (Self::Existing | Self::Gap(_), [None, Some(0), _]) => Some("true"),
             _ => None,
         };
         let [relation, from, to] = numbers.map(|number| number.map(|number| number.to_string()));
@@ -52,14 +61,6 @@ impl Skipped<'_> {
         let statement = include_str!("skipped/record.sql");
         admin.query_nullable(RECORD, Operation::Relay, statement, &parameters).await.map(drop)
     }
-}
-
-/// Records that the rows which are older than the relay may be marked as published, although they were not sent.
-pub async fn give_up_older_rows(admin: &Admin, slot: &str) -> Result<(), Error> {
-    if SchemaLevel::read(admin).await? >= SchemaLevel::SCHEDULING {
-        admin.execute(RECORD, Operation::Relay, include_str!("skipped/give_up.sql"), slot).await?;
-    }
-    Ok(())
 }
 
 /// An SQL condition that holds if the row `o` may be older than the relay, and was neither sent by a backfill nor given up.
@@ -72,14 +73,9 @@ pub(super) async fn undecided_rows(
     slot: &str,
     outbox: &Outbox,
 ) -> Result<Option<String>, Error> {
-    let has_range = include_str!("skipped/has_undecided.sql");
-    if SchemaLevel::read(admin).await? < SchemaLevel::SCHEDULING
-        || !admin.exists("read the skipped rows", Operation::Relay, has_range, &[slot]).await?
-    {
+    if !History::read(admin, slot).await?.is_some_and(|history| history.has_undecided_rows()) {
         return Ok(None);
     }
-    let is_undecided = r#"coalesce(not s.given_up,
-        s.relation is null and s.from = 0 and (r.skipped @> '[{"given_up": true}]') is not true)"#;
     // A time without a zone may be a local time, which is up to 14 hours ahead of UTC.
     let time = format!(
         "({} - case when s.given_up is not null and pg_typeof({}) = 'timestamp'::regtype
@@ -87,12 +83,17 @@ pub(super) async fn undecided_rows(
         event_time(outbox),
         outbox.time().as_deref().unwrap_or("null")
     );
-    Ok(Some(in_skipped_range(slot, is_undecided, &time, "s.given_up is not null")))
+    Ok(Some(in_skipped_range(slot, IS_UNDECIDED, &time, "s.given_up is not null")))
 }
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     in_skipped_range(slot, "true", &event_time(outbox), &may_have_changed(slot, outbox))
+}
+
+/// An SQL condition that holds if the row `o` may owe its mark to a range that an operator has given up.
+pub(crate) fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
+    in_skipped_range(slot, &format!("not {IS_UNDECIDED}"), &event_time(outbox), "true")
 }
 
 /// An SQL condition that holds if the row `o` may be in a range `s` that satisfies `selected`. A row with a later

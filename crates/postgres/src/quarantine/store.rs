@@ -65,19 +65,20 @@ fn insert_statement(schema: SchemaLevel) -> String {
     const COLUMNS: &str = "commit_lsn, index, state, scope, reason, detail, attempts, aggregate_key, aggregate_type,
         aggregate_id, exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s";
     let optional = match schema {
+        _ if schema >= SchemaLevel::RECEIPTS => "outbox_id, cause, due_at, replay_id, row_key,",
         _ if schema >= SchemaLevel::SCHEDULING => "outbox_id, cause, due_at, replay_id,",
         _ if schema >= SchemaLevel::OUTBOX_IDS => "outbox_id,",
         _ => "",
     };
     let is_copied = if schema >= SchemaLevel::SCHEDULING { &*IS_COPIED } else { "false" };
     // In a FROM clause, each array would be copied into a tuple store first.
-    let arrays = (2..=26).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
+    let arrays = (2..=25).map(|number| format!("unnest(${number})")).collect::<Vec<_>>().join(", ");
     format!(
         "with new as (
            insert into postrider.quarantine (slot, {COLUMNS}, headers, outbox_row, committed_at, {optional} body)
            select $1, {COLUMNS}, headers::json, outbox_row::json, committed_at, {optional} body
-           from (select {arrays})
-             as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, body)
+           from (select {arrays}, unnest($26)::jsonb, unnest($27))
+             as t ({COLUMNS}, headers, outbox_row, committed_at, outbox_id, cause, due_at, replay_id, row_key, body)
            where not ({is_copied})
            on conflict do nothing returning state, {SIZE} as size)
          select {COUNTS} from new"
@@ -204,7 +205,11 @@ impl Transaction<'_> {
         let outbox_row = column(rows, |row| {
             row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
-        let parameters: [super::Parameter<'_>; 25] = [
+        // A key that the database's encoding may reject must not keep the event from being stored.
+        let row_key = column(rows, |row| {
+            row.row_key.as_deref().filter(|key| encoding != TextEncoding::Ascii || key.is_ascii())
+        });
+        let parameters: [super::Parameter<'_>; 26] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),
             (&index, Type::INT8_ARRAY),
             (&state, Type::TEXT_ARRAY),
@@ -229,6 +234,7 @@ impl Transaction<'_> {
             (&column(rows, |row| row.cause.map(RowCause::as_str)), Type::TEXT_ARRAY),
             (&column(rows, due_at), Type::TIMESTAMPTZ_ARRAY),
             (&column(rows, |row| row.replay), Type::INT8_ARRAY),
+            (&row_key, Type::TEXT_ARRAY),
             (&column(rows, |row| row.draft.body.as_deref()), Type::BYTEA_ARRAY),
         ];
         let new =

@@ -17,6 +17,7 @@ pub(crate) mod outbox_table;
 mod reader;
 pub(crate) mod records;
 pub(crate) mod selection;
+pub(crate) mod table_key;
 
 use std::time::Duration;
 
@@ -50,6 +51,12 @@ pub struct BackfillProgress {
 }
 
 impl BackfillProgress {
+    /// The watermark at which a [`BackfillReader`] has sent every row.
+    #[doc(hidden)]
+    pub fn last_watermark(self) -> postrider_relay::Lsn {
+        postrider_relay::Lsn(self.rows.div_ceil(reader::PAGE_ROWS))
+    }
+
     /// Whether every row is sent.
     pub fn is_all(self) -> bool {
         self.sent >= self.rows

@@ -7,7 +7,7 @@
 
 pub(crate) mod dropped_schema;
 pub(crate) mod lease;
-mod reader;
+pub(crate) mod reader;
 mod rounds;
 
 use std::time::Duration;

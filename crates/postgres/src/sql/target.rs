@@ -25,6 +25,7 @@ pub struct RelayTarget {
     id_column: String,
     due: Box<str>,
     marking: Option<Box<Marking>>,
+    further_marks: Vec<FurtherMark>,
     archive: Option<Box<TableName>>,
     message_ids: Vec<Template>,
 }
@@ -61,6 +62,26 @@ impl Marking {
     pub fn key(&self) -> &'static str {
         if *self == Self::Delete { "outbox.delete_published" } else { "outbox.published_at" }
     }
+}
+
+/// A column that is written together with the mark, as in `outbox.published_also`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FurtherMark {
+    /// The column's name.
+    pub column: String,
+    /// What is written.
+    pub value: MarkValue,
+}
+
+/// The value of a [`FurtherMark`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MarkValue {
+    /// The current time, as a number if it has a unit.
+    Now(Option<EpochUnit>),
+    /// A constant in the input format of the column's type.
+    Constant(String),
+    /// SQL NULL.
+    Null,
 }
 
 /// The requirement that message ids are UUIDs.
@@ -116,6 +137,7 @@ impl RelayTarget {
             id_column: String::new(),
             due: Box::default(),
             marking: None,
+            further_marks: Vec::new(),
             archive: None,
             message_ids: Vec::new(),
         })
@@ -249,6 +271,25 @@ impl RelayTarget {
 
     pub(crate) fn marking(&self) -> Option<&Marking> {
         self.marking.as_deref()
+    }
+
+    /// Names the columns that are written together with the mark.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_further_marks(self, further_marks: Vec<FurtherMark>) -> RelayTarget {
+        RelayTarget { further_marks, ..self }
+    }
+
+    pub(crate) fn further_marks(&self) -> &[FurtherMark] {
+        &self.further_marks
+    }
+
+    /// The columns that marking writes.
+    pub(crate) fn marked_columns(&self) -> impl Iterator<Item = &str> {
+        self.marking()
+            .and_then(Marking::column)
+            .into_iter()
+            .chain(self.further_marks.iter().map(|mark| &*mark.column))
     }
 
     /// Names a table to which pruning moves rows instead of deleting them.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use postrider_postgres::internal::source::stored_backfill_rows;
-use postrider_postgres::internal::{RowState, preflight, source};
-use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
-use postrider_relay::Ignored;
+use postrider_postgres::internal::{RowState, preflight, prune, source};
+use postrider_postgres::{Admin, BackfillProgress, Error, Reason, Recovery, RelayTarget, SlotRepair, Source};
+use postrider_relay::{Ignored, Lsn};
 
 use super::failure;
 use super::setup_progress::print_progress;
@@ -37,8 +37,34 @@ pub(super) fn driver(config: &Config, policy: Policy, creation: SlotCreation) ->
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
+    send_rows(config, admin, target, false).await
+}
+
+/// Like [`send`], for `init`. If the relay marks rows and all events are dropped as unrouted, it fails and keeps the backfill.
+pub(super) async fn send_existing(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+) -> anyhow::Result<ExitCode> {
+    let needs_route = config.outbox.marking().is_some();
+    prune::record_unrouted_backfill(admin, target.slot(), false).await?;
+    let result = send_rows(config, admin, target, needs_route).await;
+    if let Err(error) = &result
+        && matches!(error.downcast_ref(), Some(Error::Stop(problem)) if problem.reason == Reason::ExistingRows)
+    {
+        prune::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
+    }
+    result
+}
+
+async fn send_rows(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+    needs_route: bool,
+) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, target).await?;
-    let Some(BackfillProgress { rows, sent }) = inspection.backfill() else {
+    let Some(progress @ BackfillProgress { rows, sent }) = inspection.backfill() else {
         return Ok(ExitCode::SUCCESS);
     };
     let health_state = Arc::new(HealthState::new());
@@ -47,15 +73,16 @@ pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -
         // The rows are ordinary pending events. If a relay is running, this only waits for it.
         let source = Polling::new(config, &health_state)?.until(end);
         tokio::select! {
-            result = run_source(config, source, Arc::clone(&health_state)) => result?,
+            result = run_source(config, source, Arc::clone(&health_state), needs_route.then_some(end)) => result?,
             never = show_progress(&health_state, rows) => match never {},
         }
         if preflight::confirmed(admin, target).await? < Some(end) {
             return Ok(failure("some existing rows are still pending; postrider run delivers them"));
         }
     } else if sent < rows {
+        let (source, end) = (replication(config, Policy::SendBackfill)?, progress.last_watermark());
         tokio::select! {
-            result = run_source(config, replication(config, Policy::SendBackfill)?, Arc::clone(&health_state)) => result?,
+            result = run_source(config, source, Arc::clone(&health_state), needs_route.then_some(end)) => result?,
             never = show_progress(&health_state, rows - sent) => match never {},
         }
     }
@@ -129,6 +156,7 @@ pub(super) async fn drain_slot(
         config,
         replication(config, Policy::Run { source: Source::Wal, auto: false })?.until(end),
         Arc::new(HealthState::new()),
+        None,
     )
     .await?;
     if preflight::confirmed(admin, target).await? < Some(end) {
@@ -142,16 +170,27 @@ fn replication(config: &Config, policy: Policy) -> Result<Replication, ConfigErr
     Replication::new(config, Arc::new(Driver::new(config, policy)))
 }
 
+/// `route_before` is the argument of [`MainLoop::require_route_before`].
 async fn run_source(
     config: &Config,
     source: impl EventSource,
     health_state: Arc<HealthState>,
+    route_before: Option<Lsn>,
 ) -> anyhow::Result<()> {
     let signals = Signals::listen().context("listen for signals")?;
     let metrics = Arc::new(Metrics::new(&config.postgres.slot));
-    match Box::pin(MainLoop::new(config, source, health_state, metrics)?.run(signals)).await {
+    let mut main_loop = MainLoop::new(config, source, health_state, metrics)?;
+    if let Some(end) = route_before {
+        main_loop.require_route_before(end);
+    }
+    match Box::pin(main_loop.run(signals)).await {
         Exit::Fatal(problem) => Err(Error::Stop(problem).into()),
-        Exit::Drained { .. } => Ok(()),
+        Exit::Drained { marks_left, .. } => {
+            if let Some(rows) = marks_left {
+                notice(&rows);
+            }
+            Ok(())
+        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! `postrider init`: creates or upgrades the database objects.
 
 mod handover;
+mod left_out;
+mod own_poller;
 mod summary;
-mod takeover;
 
 use std::process::ExitCode;
 
@@ -10,6 +11,7 @@ use anyhow::bail;
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{Skipped, preflight, prune, setup, source};
 use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Source};
+use postrider_relay::RowFilter;
 
 use self::handover::{Handover, is_gap_of_added_table};
 use self::summary::{Summary, print_main_objects, table_list};
@@ -20,6 +22,30 @@ use crate::output::{notice, print, print_stderr, report};
 use crate::run::recovery::driver::Driver;
 use crate::run::recovery::plan::{Policy, Step};
 
+/// What `init` has decided to do for a relay.
+struct Plan {
+    source: Source,
+    change: Change,
+    /// The rows of `--existing publish`.
+    backfill: Option<Backfill>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Create,
+    /// A relay that has never run is removed, and then created again.
+    StartOver,
+    SwitchSource,
+    /// The relay exists, and only missing or outdated objects are installed.
+    Update,
+}
+
+impl Plan {
+    fn is_new(&self) -> bool {
+        matches!(self.change, Change::Create | Change::StartOver)
+    }
+}
+
 /// Prints what the database now has, followed by the next command to run.
 pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
     if init.inbox {
@@ -29,90 +55,132 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     let target = build::target(config)?;
     let admin = Admin::connect(&server).await?;
     super::check_configuration(&admin, &target, Intent::SetUp).await?;
-    let options = init.creation.options();
-    let publishes = init.existing == Some(cli::Existing::Publish);
-    let rows = Backfill { columns: config.outbox.columns(), delivered: None };
-    let recorded = preflight::source(&admin, target.slot()).await?;
-    let source = choose_source(init, &admin, &target, recorded).await?;
-    if source == Source::Polling {
-        build::check_polling(config).map_err(postrider_postgres::Error::from)?;
-    }
-    report::add("source", source);
-    check_subscribers(init, &admin, Some((&target, source))).await?;
-    let starts_over = Box::pin(takeover::prepare(config, init, &admin, &target, &rows)).await?;
-    // The WAL is the recorded source of a relay that does not exist.
-    let recorded = if starts_over { Source::Wal } else { recorded };
-    let is_new =
-        !preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_some());
-    let switches =
-        !starts_over && source != recorded && preflight::inspect(&admin, &target).await?.record.is_some();
-    let backfill = publishes.then_some(&rows);
+    let plan = Box::pin(plan(config, init, &admin, &target)).await?;
     if init.dry_run {
-        if switches {
-            print(
-                "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
-            )?;
-        } else {
-            dry_run(&admin, &target, init, source, backfill, starts_over).await?;
-        }
+        dry_run(&admin, &target, init, &plan).await?;
         return Ok(ExitCode::SUCCESS);
     }
-    if publishes {
+    if plan.backfill.is_some() {
         // Validate the broker settings before creating anything.
         build::publisher(config)?;
     }
     if init.roles {
-        postrider_postgres::internal::setup::check_role_creation(&admin, &target, source).await?;
+        setup::check_role_creation(&admin, &target, plan.source).await?;
     }
-    if init.existing == Some(cli::Existing::Skip)
-        && let Ok(inspection) = preflight::inspect(&admin, &target).await
-        && let Err(unfinished) = inspection.check_backfill_done(&target)
-    {
-        if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
-            bail!("skip the existing rows: they are being sent (server pid {pid}); stop that process first");
-        }
-        Skipped::Existing.record(&admin, target.slot()).await?;
-        source::finish_backfill(&admin, &target).await?;
-        print(&format!("backfill abandoned: {}\n", unfinished.what))?;
+    if plan.change == Change::StartOver {
+        Box::pin(own_poller::remove_unused(&admin, &target)).await?;
     }
-    if publishes && source == Source::Polling && recorded == Source::Wal {
-        notice("inserts into the outbox wait while its existing rows are copied");
+    if init.existing == Some(cli::Existing::Skip) {
+        abandon_backfill(&admin, &target).await?;
     }
     let handover = Box::pin(Handover::prepare(config, &admin, &target)).await;
-    let mut summary = Summary::new(init.verbose);
-    let on_progress = &mut |progress| summary.add(progress);
-    match source {
-        _ if switches => switch(config, init, &admin, &target, source).await?,
-        Source::Polling => setup::init_polling(&admin, &target, backfill, on_progress).await?,
-        Source::Wal => setup::init_with_backfill(&admin, &target, options, backfill, on_progress).await?,
-    }
-    summary.print_schema();
-    match (init.existing, is_new) {
-        (Some(cli::Existing::Publish), true) => prune::record_first_selection(&admin, &target).await?,
-        (None, true) => Skipped::Undecided.record(&admin, target.slot()).await?,
-        (Some(cli::Existing::Skip), true) => Skipped::Existing.record(&admin, target.slot()).await?,
-        (Some(cli::Existing::Skip), false) => prune::give_up_older_rows(&admin, target.slot()).await?,
-        _ => {}
-    }
-    // A plain init of a second relay must not remove the comment of one that polls the same table.
-    if init.source == Some(cli::Source::Wal) {
-        source::remove_polling_comments(&admin, &target).await?;
-    }
-    if source == Source::Polling {
-        for warning in preflight::polling_warnings(&admin).await? {
-            notice(&warning.to_string());
-        }
-    }
-    if init.roles {
-        setup::init_roles(&admin, &target, &mut |progress| summary.add(progress)).await?;
-        summary.print_roles();
-    }
+    Box::pin(install(config, init, &admin, &target, &plan)).await?;
     if !init.verbose {
         print(&format!("outbox: {}\n", table_list(target.tables())))?;
     }
     warn_about_privileges(&admin).await?;
     Box::pin(handover.record(&admin, &target)).await?;
-    Box::pin(handle_existing_rows(config, init, &admin, target, &handover)).await
+    Box::pin(handle_existing_rows(config, init, &admin, target, &plan, &handover)).await
+}
+
+/// Checks the request against the database, without changing anything.
+async fn plan(config: &Config, init: &Init, admin: &Admin, target: &RelayTarget) -> anyhow::Result<Plan> {
+    let rows = Backfill { columns: config.outbox.columns(), delivered: None };
+    let recorded = preflight::source(admin, target.slot()).await?;
+    let source = choose_source(init, admin, target, recorded).await?;
+    if source == Source::Polling {
+        build::check_polling(config).map_err(postrider_postgres::Error::from)?;
+    }
+    report::add("source", source);
+    check_subscribers(init, admin, Some((target, source))).await?;
+    let change = if Box::pin(own_poller::must_start_over(config, init, admin, target, &rows)).await? {
+        Change::StartOver
+    } else {
+        match preflight::inspect(admin, target).await.map(|inspection| inspection.record.is_some()) {
+            Ok(true) if source == recorded => Change::Update,
+            Ok(true) => Change::SwitchSource,
+            Err(error) if source != recorded => return Err(error.into()),
+            // The installation explains a failed inspection better.
+            Ok(false) | Err(_) => Change::Create,
+        }
+    };
+    Ok(Plan { source, change, backfill: (init.existing == Some(cli::Existing::Publish)).then_some(rows) })
+}
+
+/// Gives up the rest of an interrupted backfill, if there is one.
+async fn abandon_backfill(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+    let Ok(inspection) = preflight::inspect(admin, target).await else { return Ok(()) };
+    let Err(unfinished) = inspection.check_backfill_done(target) else { return Ok(()) };
+    if let Some(pid) = inspection.slot.as_ref().and_then(|slot| slot.active_pid) {
+        bail!("skip the existing rows: they are being sent (server pid {pid}); stop that process first");
+    }
+    Skipped::Existing.record(admin, target.slot()).await?;
+    source::finish_backfill(admin, target).await?;
+    print(&format!("backfill abandoned: {}\n", unfinished.what))
+}
+
+/// Creates or upgrades the schema, the source and the roles.
+async fn install(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+    plan: &Plan,
+) -> anyhow::Result<()> {
+    let (source, backfill) = (plan.source, plan.backfill.as_ref());
+    if backfill.is_some() && source == Source::Polling && plan.change != Change::Update {
+        notice("inserts into the outbox wait while its existing rows are copied");
+    }
+    if plan.is_new() {
+        prune::mark::delete_orphaned_receipts(admin, target.slot()).await?;
+    }
+    let mut summary = Summary::new(init.verbose);
+    let on_progress = &mut |progress| summary.add(progress);
+    match source {
+        _ if plan.change == Change::SwitchSource => switch(config, init, admin, target, source).await?,
+        Source::Polling => setup::init_polling(admin, target, backfill, on_progress).await?,
+        Source::Wal => {
+            setup::init_with_backfill(admin, target, init.creation.options(), backfill, on_progress).await?;
+        }
+    }
+    summary.print_schema();
+    Box::pin(record_older_rows(config, init, admin, target, plan)).await?;
+    // A plain init of a second relay must not remove the comment of one that polls the same table.
+    if init.source == Some(cli::Source::Wal) {
+        source::remove_polling_comments(admin, target).await?;
+    }
+    if source == Source::Polling {
+        for warning in preflight::polling_warnings(admin).await? {
+            notice(&warning.to_string());
+        }
+    }
+    if init.roles {
+        setup::init_roles(admin, target, &mut |progress| summary.add(progress)).await?;
+        summary.print_roles();
+    }
+    Ok(())
+}
+
+/// Records what `--existing` has decided about the rows that the relay does not read.
+async fn record_older_rows(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+    plan: &Plan,
+) -> Result<(), postrider_postgres::Error> {
+    match (init.existing, plan.is_new()) {
+        (Some(cli::Existing::Publish), true) => prune::record_set_up(admin, target, None).await,
+        (Some(cli::Existing::Skip), true) => {
+            prune::record_set_up(admin, target, Some(Skipped::Existing)).await
+        }
+        (None, true) => prune::record_set_up(admin, target, Some(Skipped::Undecided)).await,
+        (Some(cli::Existing::Skip), false) => {
+            prune::mark::give_up_left_out_rows(admin, target, RowFilter::new(build::mapping(config)).as_ref())
+                .await
+        }
+        (_, false) => Ok(()),
+    }
 }
 
 async fn init_inbox(config: &Config, init: &Init) -> anyhow::Result<ExitCode> {
@@ -216,9 +284,11 @@ async fn handle_existing_rows(
     init: &Init,
     admin: &Admin,
     target: RelayTarget,
+    plan: &Plan,
     handover: &Handover,
 ) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, &target).await?;
+    let is_repeated = !plan.is_new() && left_out::has_finished_backfill(&inspection);
     let has_added_rows = inspection.gaps().iter().any(|gap| is_gap_of_added_table(gap, &target));
     if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
@@ -235,13 +305,19 @@ async fn handle_existing_rows(
             return Ok(ExitCode::FAILURE);
         }
     } else if inspection.backfill().is_none() {
-        return Err(takeover::too_late(admin, &target, &inspection).await?.into());
-    } else if backfill::send(config, admin, &target).await? != ExitCode::SUCCESS {
+        return Err(own_poller::too_late(admin, &target, &inspection).await?.into());
+    } else if is_repeated && config.outbox.marking().is_some() {
+        if Box::pin(left_out::publish(config, init, admin, &target)).await? != ExitCode::SUCCESS {
+            return Ok(ExitCode::FAILURE);
+        }
+    } else if backfill::send_existing(config, admin, &target).await? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
+    } else if is_repeated {
+        notice("an earlier command has sent those rows; postrider replay sends any that it has left out");
     }
     let is_prepared = init.existing.is_none()
         && config.outbox.marking().is_some()
-        && setup::takeover::is_unused(admin, &target, &inspection).await?;
+        && setup::own_poller::is_unused(admin, &target, &inspection).await?;
     match inspection.check_columns(&target) {
         Ok(()) if is_prepared => {
             print("next: stop your poller, and run postrider init --existing publish\n")?;
@@ -253,14 +329,13 @@ async fn handle_existing_rows(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn dry_run(
-    admin: &Admin,
-    target: &RelayTarget,
-    init: &Init,
-    source: Source,
-    backfill: Option<&Backfill>,
-    starts_over: bool,
-) -> anyhow::Result<()> {
+async fn dry_run(admin: &Admin, target: &RelayTarget, init: &Init, plan: &Plan) -> anyhow::Result<()> {
+    if plan.change == Change::SwitchSource {
+        return print(
+            "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
+        );
+    }
+    let source = plan.source;
     print_plan(&match source {
         Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
         Source::Polling => setup::polling_plan(admin, target).await?,
@@ -268,11 +343,11 @@ async fn dry_run(
     if init.roles {
         print_plan(&setup::roles_plan_for(admin, target, source).await?)?;
     }
-    if let Some(backfill) = backfill {
+    if let Some(backfill) = &plan.backfill {
         let count = source::count_backfill(admin, target, backfill).await?;
         let rows = count.rows - count.sent;
         let condition = match source {
-            _ if starts_over => "after the unused relay is removed and set up again",
+            _ if plan.change == Change::StartOver => "after the unused relay is removed and set up again",
             Source::Wal => "unless the slot already exists",
             Source::Polling => "unless the relay already polls",
         };

@@ -2,7 +2,7 @@
 
 use postrider_postgres::internal::operator::{self, DeclaredValues};
 use postrider_postgres::internal::{Marking, doctor};
-use postrider_postgres::{Admin, Error, RelayTarget, TableName, TableSample};
+use postrider_postgres::{Admin, Error, RelayTarget, TableColumn, TableName, TableSample, TypeClass};
 use postrider_relay::internal::filter_matches;
 
 use super::status_column::{self, Counts};
@@ -29,6 +29,7 @@ impl std::fmt::Display for Doubt {
 /// Fails if a filter or a status has a value that its column cannot hold.
 pub(super) async fn check_types(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     doctor::check_filter_values(admin, target).await?;
+    doctor::check_further_marks(admin, target).await?;
     doctor::check_status_values(admin, target).await
 }
 
@@ -39,7 +40,7 @@ pub(super) async fn doubts(admin: &Admin, outbox: &Outbox, scans: bool) -> Vec<D
     let mut filtered: Vec<&str> = outbox.filtered().filter(|_| outbox.layout.is_none()).collect();
     filtered.sort_unstable();
     filtered.dedup();
-    if filtered.is_empty() && !(scans && matches!(marking, Some(Marking::Status { .. }))) {
+    if filtered.is_empty() && marking.as_ref().and_then(Marking::column).is_none() {
         return doubts;
     }
     for name in &outbox.table {
@@ -53,19 +54,116 @@ pub(super) async fn doubts(admin: &Admin, outbox: &Outbox, scans: bool) -> Vec<D
                 Vec::new()
             }
         };
+        let declared =
+            async |column: &str| operator::declared_values(admin, &table, column).await.unwrap_or_default();
         for column in &filtered {
             let wanted: Vec<&str> =
                 outbox.filters().filter(|(other, _)| other == column).map(|(_, text)| text).collect();
             if table.column(column).is_some_and(status_column::is_status) && marking.is_none() {
                 doubts.push(filter_on_status(name, column, &wanted, &counts(column).await));
             }
-            doubts.extend(filter_without_match(name, &table, column, &wanted));
+            let by_catalog = filter_against_catalog(name, column, &wanted, &declared(column).await);
+            doubts.extend(by_catalog.or_else(|| filter_without_match(name, &table, column, &wanted)));
         }
         if let Some(Marking::Status { column, published, unpublished }) = &marking {
             doubts.extend(unlisted_values(name, column, published, unpublished, &counts(column).await));
+            doubts.extend(status_against_catalog(
+                name,
+                column,
+                published,
+                unpublished,
+                &declared(column).await,
+            ));
+        } else if let Some(column) =
+            marking.as_ref().and_then(Marking::column).and_then(|name| table.column(name))
+        {
+            doubts.extend(filled_at_insert(name, column, &declared(&column.name).await));
         }
     }
     doubts
+}
+
+/// Finds a filter that a constraint rules out, or that misspells the column's default.
+fn filter_against_catalog(
+    table: &TableName,
+    column: &str,
+    wanted: &[&str],
+    declared: &DeclaredValues,
+) -> Option<Doubt> {
+    let is_wanted = |value: Option<&str>| wanted.iter().any(|text| filter_matches(0, value, text));
+    let mut allowed = declared.allowed.iter().map(|value| Some(value.as_str())).chain([None]);
+    let why = if !declared.allowed.is_empty() && !allowed.any(is_wanted) {
+        format!("a constraint allows only {} in the column {column:?}", declared.allowed.join(", "))
+    } else {
+        // A boolean has several spellings.
+        let default = declared
+            .default
+            .as_deref()
+            .filter(|value| value.parse::<bool>().is_err() && !is_wanted(Some(value)))?;
+        wanted.iter().find(|text| text.trim().eq_ignore_ascii_case(default))?;
+        format!("a filter names one exact value; did you mean {column}={default}?")
+    };
+    Some(Doubt { what: format!("outbox.only would ignore the new rows of {table}"), why, is_serious: true })
+}
+
+/// Finds status values that a constraint rules out, and a default that is not among those to send.
+fn status_against_catalog(
+    table: &TableName,
+    column: &str,
+    published: &str,
+    unpublished: &[Option<String>],
+    declared: &DeclaredValues,
+) -> Option<Doubt> {
+    let listed: Vec<&str> = unpublished.iter().flatten().map(String::as_str).collect();
+    let is_refused =
+        |value: &str| !declared.allowed.is_empty() && declared.allowed.iter().all(|allowed| allowed != value);
+    let is_misspelled = |value: &str| {
+        declared
+            .allowed
+            .iter()
+            .any(|allowed| is_similar(value, allowed) && !listed.contains(&allowed.as_str()))
+    };
+    if let Some(value) = [published].iter().chain(&listed).find(|value| is_refused(value)) {
+        return Some(Doubt {
+            what: format!("no row of {table} can have {column}={value}"),
+            why: format!(
+                "a constraint allows only {}; correct outbox.published_value or outbox.unpublished_values",
+                declared.allowed.join(", ")
+            ),
+            is_serious: *value == published
+                || is_misspelled(value)
+                || unpublished.iter().all(|value| value.as_deref().is_some_and(is_refused)),
+        });
+    }
+    // A boolean has several spellings.
+    let default = declared
+        .default
+        .as_deref()
+        .filter(|value| value.parse::<bool>().is_err() && !listed.contains(value))?;
+    Some(Doubt {
+        what: format!(
+            "a new row of {table} has {column}={default} by default, which outbox.unpublished_values does not list"
+        ),
+        why: "the relay sends such a row but does not mark it, and a backfill leaves it out; add the value"
+            .to_owned(),
+        is_serious: status_column::looks_unsent(default, &listed, Some(published))
+            || listed.iter().any(|text| is_similar(text, default)),
+    })
+}
+
+/// Finds a timestamp or a boolean that already has the mark when its row is inserted.
+fn filled_at_insert(table: &TableName, column: &TableColumn, declared: &DeclaredValues) -> Option<Doubt> {
+    let is_flag = column.class == TypeClass::Bool;
+    let is_filled = if is_flag {
+        declared.default.as_deref() == Some("true")
+    } else {
+        column.not_null || declared.has_default
+    };
+    is_filled.then(|| Doubt {
+what: format!("a new row of {table} already counts as published, because its column {:?} is filled at the insert", column.name),
+why: "a backfill or a recovery leaves such rows out; set outbox.published_at to the column that your poller writes".to_owned(),
+is_serious: column.not_null && !is_flag,
+})
 }
 
 /// A filter is the obvious way to select a poller's unsent rows, but it misses those that the poller has claimed.
@@ -153,7 +251,7 @@ fn unlisted_values(
     };
     (!others.is_empty()).then(|| Doubt {
         what: format!("{table} has rows that a backfill would not send: {}", describe(column, &others)),
-        why: "if they still have to be sent, add their values to outbox.unpublished_values before the takeover; \
+        why: "if they still have to be sent, add their values to outbox.unpublished_values before the backfill; \
             otherwise give the rows a final status"
             .to_owned(),
         is_serious: others.iter().any(|(value, _)| value.as_deref().is_some_and(is_unsent)),

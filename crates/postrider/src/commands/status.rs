@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use postrider_postgres::internal::preflight::Intent;
+use postrider_postgres::internal::prune::mark::Unmarked;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,
@@ -50,6 +51,8 @@ struct Report {
     /// Counts of the undelivered events in quarantine, or null if they cannot be read.
     quarantine: Option<Undelivered>,
     quarantine_error: Option<String>,
+    /// The delivered rows that are not marked yet, or null if they cannot be counted.
+    unmarked: Option<Unmarked>,
     /// The relay's `/status` response, or null if it is unreachable.
     relay: Option<status::Status>,
     relay_error: Option<String>,
@@ -119,7 +122,11 @@ impl Collector<'_> {
         let report = database
             .unwrap_or_else(|error| Report { postgres_error: Some(error.to_string()), ..Report::default() });
         match relay {
-            Ok(relay) => Report { relay: Some(relay), ..report },
+            Ok(relay) => {
+                // Only the relay knows about a failure that has left no receipt.
+                let failed = relay.unmarked.clone().filter(|unmarked| unmarked.error.is_some());
+                Report { unmarked: failed.or(report.unmarked), relay: Some(relay), ..report }
+            }
             Err(error) => Report { relay_error: Some(error), ..report },
         }
     }
@@ -171,6 +178,7 @@ async fn query(admin: &Admin, target: &RelayTarget) -> Result<Report, Error> {
         gap_summary: inspection.check_no_gap(target).err().map(Problem::from),
         quarantine_error: quarantine.as_ref().err().map(Error::to_string),
         quarantine: quarantine.ok(),
+        unmarked: Unmarked::read(admin, target.slot()).await.unwrap_or_default(),
         ..Report::default()
     })
 }

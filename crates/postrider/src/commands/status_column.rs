@@ -109,6 +109,7 @@ mod tests {
             let declared = DeclaredValues {
                 default: (!default.is_empty()).then(|| default.to_owned()),
                 listed: listed.split_whitespace().map(str::to_owned).collect(),
+                ..DeclaredValues::default()
             };
             assert_eq!(guess_published(&counts, &declared).as_deref(), Some(published), "{rows}");
             assert_eq!(guess_unpublished(&counts, &declared, published).join(" "), unpublished, "{rows}");

@@ -28,9 +28,14 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let target = RelayTarget::new(&postgres.slot, &postgres.publication, config.outbox.table.clone())
         .map_err(|e| ConfigError(e.to_string()))?;
     let marking = config.outbox.marking();
-    let marker_column = marking.as_ref().and_then(Marking::column);
-    let target = target.with_columns(mapping(config).required_columns().into_iter().chain(marker_column));
-    let target = target.with_marking(marking).with_archive(config.prune.archive_table.clone());
+    let further_marks = config.outbox.further_marks();
+    let further_columns = further_marks.iter().map(|mark| &*mark.column);
+    let marked_columns = marking.as_ref().and_then(Marking::column).into_iter().chain(further_columns);
+    let target = target.with_columns(mapping(config).required_columns().into_iter().chain(marked_columns));
+    let target = target
+        .with_marking(marking)
+        .with_further_marks(further_marks)
+        .with_archive(config.prune.archive_table.clone());
     let target = target.with_uuids(uuids(config)).with_filter_values(config.outbox.filters());
     let target = target
         .with_layout(config.outbox.layout.clone())

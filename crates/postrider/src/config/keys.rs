@@ -161,6 +161,16 @@ const OUTBOX_OPTIONS: &[Key] = &[
         "The values of that status column that still have to be sent, such as `new` and `claimed`. `null` stands for \
          NULL.",
     ),
+    list(
+        "published_also",
+        Text {
+            expected: "COLUMN=now(), COLUMN=null or COLUMN=VALUE",
+            check: |text| super::outbox::further_mark(text).map(drop),
+        },
+        Is(""),
+        "Further columns to set together with `outbox.published_at`, such as `processed_at=now()`, `locked_by=null` or \
+         `sent_by=relay`.",
+    ),
     key(
         "delete_published",
         Bool,

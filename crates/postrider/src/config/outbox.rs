@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use postrider_postgres::TableName;
-use postrider_postgres::internal::Marking;
+use postrider_postgres::internal::{FurtherMark, MarkValue, Marking};
 use postrider_relay::{Columns, EpochUnit, Extra, ExtraPlace, Role, Source, Template};
 use serde::Deserialize;
 
@@ -24,6 +24,7 @@ pub(crate) struct Outbox {
     pub(super) published_at: String,
     pub(super) published_value: String,
     pub(super) unpublished_values: Vec<String>,
+    pub(super) published_also: Vec<String>,
     pub(super) delete_published: bool,
     pub(crate) message_prefix: String,
     /// The setting that selects a framework's table layout, such as `outbox.preset = cap`.
@@ -96,6 +97,11 @@ impl Outbox {
         })
     }
 
+    /// Returns the items of `published_also`, whose syntax the loader has checked.
+    pub(crate) fn further_marks(&self) -> Vec<FurtherMark> {
+        self.published_also.iter().filter_map(|text| further_mark(text).ok()).collect()
+    }
+
     /// Returns the names of the columns in `only`.
     pub(crate) fn filtered(&self) -> impl Iterator<Item = &str> {
         self.filters().map(|(column, _)| column)
@@ -105,6 +111,26 @@ impl Outbox {
     pub(crate) fn filters(&self) -> impl Iterator<Item = (&str, &str)> {
         self.only.iter().filter_map(|text| text.split_once('=')).map(|(column, text)| (column.trim(), text))
     }
+}
+
+/// Parses an item of `outbox.published_also`. Single quotes make any text a constant.
+pub(super) fn further_mark(text: &str) -> Result<FurtherMark, String> {
+    let (setting, text) = text.split_once('=').ok_or("it has no =")?;
+    let (setting, text) = (unquote(setting.trim()), text.trim());
+    let (column, unit) = EpochUnit::split(&setting);
+    let quoted = text.strip_prefix('\'').and_then(|text| text.strip_suffix('\''));
+    let value = match (&*text.to_lowercase(), quoted) {
+        _ if column.is_empty() => return Err("it names no column".to_owned()),
+        ("now()" | "now" | "current_timestamp", _) => MarkValue::Now(unit),
+        _ if unit.is_some() => return Err("only now() can have a unit".to_owned()),
+        ("null", _) => MarkValue::Null,
+        (_, Some(text)) => MarkValue::Constant(text.replace("''", "'")),
+        _ if text.is_empty() || text.contains(['(', '+', '|']) => {
+            return Err("the value cannot be an expression; put a constant in single quotes".to_owned());
+        }
+        _ => MarkValue::Constant(text.to_owned()),
+    };
+    Ok(FurtherMark { column: column.to_owned(), value })
 }
 
 /// Turns a setting such as `"Content"->>'id'` into `Content->>id`. Case is significant with or without quotes.

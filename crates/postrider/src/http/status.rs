@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use postrider_postgres::internal::prune::mark::Unmarked;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +52,8 @@ pub(crate) struct Status {
     pub(crate) spilled: Option<Spilled>,
     /// Null unless the relay is active.
     pub(crate) scheduled: Option<Scheduled>,
+    /// Null unless the relay is active and marks rows.
+    pub(crate) unmarked: Option<Unmarked>,
     pub(crate) lsn: Positions,
     pub(crate) slot_bytes: Distances,
     /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
@@ -205,6 +208,7 @@ impl Status {
             unacknowledged: health_state.unacknowledged(),
             spilled: waiting.map(|waiting| waiting.spilled),
             scheduled: waiting.map(|waiting| waiting.scheduled),
+            unmarked: peers.unmarked,
             lsn: Positions {
                 reached: relay.and_then(|relay| relay.reached).map(|watermark| text(watermark.lsn())),
                 reported: relay.and_then(|relay| relay.reported).map(|watermark| text(watermark.lsn())),

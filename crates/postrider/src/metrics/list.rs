@@ -144,6 +144,11 @@ declare_metrics! {
         &[],
         "Time since the oldest undelivered scheduled event fell due; 0 when none is due.",
     );
+    UNMARKED_ROWS = gauge(
+        "postrider_unmarked_rows",
+        &[],
+        "Outbox rows that are not marked or deleted yet, although their events are delivered or given up.",
+    );
     CANARY_SECONDS = histogram(
         "postrider_canary_seconds",
         &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],

@@ -80,6 +80,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
     metrics.count_outage(Side::Broker, "broken");
     metrics.count_outage(Side::Broker, "broken");
     metrics.set_waiting(sample::waiting());
+    metrics.set_unmarked_rows(2);
     let health = Health { ready: Ok(()), detail: String::new(), relay: Some(relay), slot: Some(slot) };
     let first = metrics.render(&health, Source::Wal);
     assert_eq!(

@@ -22,7 +22,7 @@ fn unrouted_hint(exchange: &str, routing_key: &str) -> &'static str {
 }
 
 /// Writes one notice to the log.
-pub(crate) fn log_notice(notice: &Notice) {
+pub(crate) fn log_notice(notice: &Notice, drops_unrouted: bool) {
     match notice {
         Notice::Quarantined { position, reason, detail, followers } => {
             warn!(%position, %reason, followers, "event quarantined: {}", escape(detail));
@@ -35,6 +35,10 @@ pub(crate) fn log_notice(notice: &Notice) {
         Notice::Released { position } => info!(%position, "held event delivered"),
         Notice::PutBack { position, reason, detail } => {
             warn!(%position, %reason, "event from the quarantine failed and is parked again: {}", escape(detail));
+        }
+        Notice::BadRoute { exchange, routing_key, reason: Reason::Unrouted, .. } if drops_unrouted => {
+            let (exchange, routing_key) = (&**exchange, &**routing_key);
+            info!(exchange, routing_key, "no queue is bound for this route, so its events are dropped");
         }
         Notice::BadRoute { exchange, routing_key, reason, settled } => {
             log_failing_route(exchange, routing_key, *reason, *settled);

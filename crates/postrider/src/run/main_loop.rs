@@ -5,6 +5,7 @@
 
 mod broker_probe;
 mod handover;
+mod marking;
 mod readiness;
 mod takeover;
 
@@ -21,6 +22,7 @@ use tracing::{info, warn};
 use super::log_messages;
 use super::maintenance::Maintenance;
 use super::quarantine_worker::QuarantineWorker;
+use super::receipt_writer::ReceiptWriter;
 use super::source::{EventSource, IdScope, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::health::{HealthState, NotReady, SlotFigures, Source};
@@ -29,6 +31,7 @@ use crate::output::table::escape;
 use crate::signals::Signals;
 use crate::traces::Traces;
 use handover::Handover;
+use marking::RouteGuard;
 use readiness::PUBLISH_EVERY;
 use takeover::Takeover;
 
@@ -42,8 +45,9 @@ const FRAMES_PER_ITERATION: usize = 512;
 /// Why the main loop returned.
 #[derive(Debug)]
 pub(crate) enum Exit {
-    /// A signal arrived or the source finished. Unacknowledged events may be delivered again.
-    Drained { unacknowledged: u64 },
+    /// A signal arrived or the source finished. Unacknowledged events may be delivered again. `marks_left` describes
+    /// the delivered rows that are not marked.
+    Drained { unacknowledged: u64, marks_left: Option<String> },
     /// A problem needs an operator.
     Fatal(Box<FatalProblem>),
 }
@@ -79,6 +83,9 @@ pub(crate) struct MainLoop<S> {
     /// The error of the last quarantine task, if it failed.
     quarantine_error: Option<String>,
     maintenance: Maintenance,
+    receipts: ReceiptWriter,
+    route_guard: Option<RouteGuard>,
+    drops_unrouted: bool,
     takeover: Takeover,
     handover: Handover,
     health_state: Arc<HealthState>,
@@ -112,7 +119,6 @@ impl<S: EventSource> MainLoop<S> {
         options.extra_lanes = config.rabbitmq.extra_lanes;
         options.pipelining = true;
         options.drop_unrouted = config.quarantine.drops_unrouted;
-        options.sent_rows = config.outbox.marking().is_some();
         options.tracing = traces.is_some();
         Ok(Self {
             relay: Relay::with_options(build::relay(config), &options),
@@ -125,9 +131,12 @@ impl<S: EventSource> MainLoop<S> {
             broker: None,
             quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
-            maintenance: Maintenance::new(config, target, Arc::clone(&health_state)),
             takeover: Takeover::start(config, S::HANDS_OVER)?,
             handover: Handover::new(config)?,
+            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), Arc::clone(&metrics)),
+            receipts: ReceiptWriter::default(),
+            route_guard: None,
+            drops_unrouted: config.quarantine.drops_unrouted,
             health_state,
             metrics,
             traces,
@@ -157,7 +166,7 @@ impl<S: EventSource> MainLoop<S> {
             {
                 return Box::pin(self.close(deadline)).await;
             }
-            if caught_up && self.source.on_caught_up() {
+            if caught_up && self.receipts.is_idle() && self.source.on_caught_up() {
                 self.end_session(SessionState::Starting);
             }
             if let Err(problem) = self.handle_next_input(&mut signals).await {
@@ -172,6 +181,9 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     async fn handle_next_input(&mut self, signals: &mut Signals) -> Result<(), Box<FatalProblem>> {
+        self.check_route_guard()?;
+        let is_prepared = self.receipts.is_prepared();
+        let accepting = is_prepared && self.receipts.has_room() && self.relay.accepting();
         let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
         let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
         let competes = self.update_takeover();
@@ -180,10 +192,11 @@ impl<S: EventSource> MainLoop<S> {
             biased;
             name = signals.next() => self.on_signal(name),
             event = self.publisher.next() => self.on_broker_event(event),
-            (id, result) = self.quarantine.next() => self.on_task_result(id, result)?,
+            written = self.receipts.next() => self.on_receipts_written(written),
+            (id, result) = self.quarantine.next(), if is_prepared => self.on_task_result(id, result)?,
             why = self.handover.due() => self.hand_over(&why),
             never = self.maintenance.run() => match never {},
-            event = self.source.next(self.relay.accepting()), if competes => self.on_source_event(event)?,
+            event = self.source.next(accepting), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
         }
         Ok(())
@@ -196,18 +209,21 @@ impl<S: EventSource> MainLoop<S> {
                 Output::Publish { window, predecessor } => self.publisher.publish_after(window, predecessor),
                 Output::Task(id, task) => self.quarantine.start(id, task),
                 Output::Check(id) => self.source.check(id),
-                Output::Report(watermark) => self.source.acknowledge(watermark),
+                Output::Report(watermark) => self.acknowledge(Some(watermark)),
                 Output::LeavePostgres => self.disconnect("the server is shutting down"),
                 Output::Delivered(delivered) => self.metrics.delivered(&delivered),
                 Output::Outcomes(outcomes) => {
                     self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
-                Output::Notice(notice) => log_messages::log_notice(&notice),
+                Output::Notice(notice) => log_messages::log_notice(&notice, self.drops_unrouted),
                 Output::Erased(event) => log_messages::log_erased(&event),
                 _ => unreachable!("Clippy checks that every output is listed"),
             }
         }
-        self.maintenance.on_rows_sent(self.relay.take_sent_rows());
+        self.acknowledge(None);
+        if let Some(keys) = self.maintenance.take_key_columns() {
+            self.relay.set_key_columns(keys);
+        }
         if let Some(traces) = &mut self.traces {
             traces.export(self.relay.take_traced());
         }
@@ -228,6 +244,10 @@ impl<S: EventSource> MainLoop<S> {
             SourceEvent::Connected(session) => {
                 self.session = SessionState::Open;
                 self.quarantine.on_session_start(&session);
+                self.discard_receipts();
+                if let Some(target) = self.maintenance.marked_target() {
+                    self.receipts = ReceiptWriter::new(target, &session);
+                }
                 self.maintenance.on_session_start(session.server);
                 self.relay.follow_tables(session.tables);
                 self.relay.follow_routes(&session.routes);
@@ -321,6 +341,7 @@ impl<S: EventSource> MainLoop<S> {
             self.quarantine.reset(None);
             self.maintenance.on_session_end();
             self.handover.reset();
+            self.discard_receipts();
             self.relay.on_session_start(self.now());
         }
     }
@@ -402,7 +423,7 @@ impl<S: EventSource> MainLoop<S> {
         self.quarantine.reset(None);
         self.publish_final_health("the relay is draining");
         let snapshot = self.relay.snapshot(self.now());
-        let unacknowledged = snapshot.unreported_events + self.relay.partly_delivered() as u64;
+        let mut unacknowledged = snapshot.unreported_events + self.relay.partly_delivered() as u64;
         if !self.relay.drained() {
             warn!(
                 windows = snapshot.windows,
@@ -411,7 +432,12 @@ impl<S: EventSource> MainLoop<S> {
             );
         }
         let limit = self.close_timeout() + drain_deadline.saturating_duration_since(Instant::now());
-        let (last, deadline) = (snapshot.reported, Instant::now() + limit);
+        let deadline = Instant::now() + limit;
+        let last = self.finish_receipts(limit / 2).await;
+        if last < snapshot.reported {
+            unacknowledged += self.receipts.queued_rows();
+        }
+        let limit = deadline.saturating_duration_since(Instant::now());
         let traces = OptionFuture::from(self.traces.map(|traces| traces.close(limit)));
         let (stored, (), _) =
             tokio::join!(self.source.close(last, limit), self.publisher.close(limit), traces);
@@ -425,8 +451,8 @@ impl<S: EventSource> MainLoop<S> {
             }
             (None, _) => {}
         }
-        self.maintenance.finish(deadline.saturating_duration_since(Instant::now())).await;
-        Exit::Drained { unacknowledged }
+        let marks_left = self.maintenance.finish(deadline.saturating_duration_since(Instant::now())).await;
+        Exit::Drained { unacknowledged, marks_left }
     }
 
     fn close_timeout(&self) -> Duration {

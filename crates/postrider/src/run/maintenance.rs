@@ -3,6 +3,7 @@
 //!
 //! Each task has its own connection and is cancelled when the session ends. Its failures do not affect delivery.
 
+mod drop_watch;
 mod filter_watch;
 mod monitor;
 mod outbox_pruner;
@@ -19,12 +20,14 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
 use postrider_postgres::{RelayTarget, Server};
-use postrider_relay::internal::SentRow;
+use postrider_relay::internal::{KeyColumns, SentRow};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::health::HealthState;
+use crate::metrics::Metrics;
+use drop_watch::DropWatch;
 use filter_watch::FilterWatch;
 use monitor::Monitor;
 
@@ -34,6 +37,7 @@ pub(super) struct Maintenance {
     /// Whether the warning about a due time without an offset has been logged.
     pub(super) warned_of_offset: bool,
     pub(super) filter_watch: FilterWatch,
+    pub(super) drop_watch: DropWatch,
     context: Rc<Context>,
     /// The server of the open session.
     server: Option<Server>,
@@ -45,6 +49,7 @@ struct Context {
     config: Config,
     target: RelayTarget,
     health_state: Arc<HealthState>,
+    metrics: Arc<Metrics>,
     next_prune: Cell<Instant>,
     marker: published_marker::Memory,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
@@ -52,15 +57,22 @@ struct Context {
 }
 
 impl Maintenance {
-    pub(super) fn new(config: &Config, target: RelayTarget, health_state: Arc<HealthState>) -> Self {
+    pub(super) fn new(
+        config: &Config,
+        target: RelayTarget,
+        health_state: Arc<HealthState>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
         let (config, marker) = (config.clone(), published_marker::Memory::default());
+        metrics.set_unmarked_rows(0);
         let monitor = Monitor::new(&config);
-        let context = Context { config, target, health_state, next_prune, marker, quarantine_total };
+        let context = Context { config, target, health_state, metrics, next_prune, marker, quarantine_total };
         Self {
             monitor,
             warned_of_offset: false,
             filter_watch: FilterWatch::default(),
+            drop_watch: DropWatch::default(),
             server: None,
             context: Rc::new(context),
             running: None,
@@ -69,6 +81,7 @@ impl Maintenance {
 
     pub(super) fn on_session_start(&mut self, server: Server) {
         let context = Rc::clone(&self.context);
+        self.running = None;
         context.marker.clear();
         self.server = Some(server.clone());
         self.running = Some(Box::pin(async move {
@@ -82,18 +95,27 @@ impl Maintenance {
     pub(super) fn on_session_end(&mut self) {
         (self.running, self.server) = (None, None);
         self.context.quarantine_total.send_replace(None);
+        published_marker::report(&self.context, None);
     }
 
-    pub(super) fn on_rows_sent(&self, rows: Vec<SentRow>) {
+    /// The relay's target, if it marks rows.
+    pub(super) fn marked_target(&self) -> Option<&RelayTarget> {
+        self.context.config.outbox.marking().map(|_| &self.context.target)
+    }
+
+    /// The keys of the tables, if the marker has read them since the last call. A migration can change them during a session.
+    pub(super) fn take_key_columns(&self) -> Option<Vec<KeyColumns>> {
+        self.context.marker.keys.take()
+    }
+
+    pub(super) fn remember_sent_rows(&self, rows: Vec<SentRow>) {
         self.context.marker.add(rows);
     }
 
-    /// Cancels the tasks, and writes the last marks of the open session within `limit`.
-    pub(super) async fn finish(mut self, limit: Duration) {
+    /// Cancels the tasks, and writes the last marks of the open session within `limit`. Describes the rows that are left.
+    pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
         self.running = None;
-        if let Some(server) = &self.server {
-            published_marker::finish(&self.context, server, limit).await;
-        }
+        published_marker::finish(&self.context, self.server.as_ref()?, limit).await
     }
 
     pub(super) fn set_quarantine_total(&self, events: u64) {

@@ -11,9 +11,9 @@ pub(crate) mod replication;
 
 use std::time::{Duration, Instant};
 
-use postrider_postgres::internal::doctor;
 use postrider_postgres::internal::preflight::tables;
-use postrider_postgres::internal::setup::takeover;
+use postrider_postgres::internal::setup::own_poller;
+use postrider_postgres::internal::{doctor, prune};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
@@ -164,7 +164,12 @@ pub(crate) enum NoSession {
 async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<(), Error> {
     inspection.check_columns(target)?;
     doctor::check_filter_values(admin, target).await?;
-    Box::pin(takeover::check_first_start(admin, target, inspection)).await?;
+    Box::pin(own_poller::check_first_start(admin, target, inspection)).await?;
+    prune::check_no_unrouted_backfill(admin, target).await?;
+    // Delivery does not depend on this record.
+    if let Err(error) = prune::record_start_without_marks(admin, target).await {
+        warn!("failed to {error}");
+    }
     for finding in doctor::check_message_ids(admin, target).await? {
         warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);
     }

@@ -64,9 +64,6 @@ pub struct Options {
     pub ignore_replay_ids: bool,
     /// With [`Unrouted::Accept`], complete an unrouted event at once instead of retrying it first.
     pub drop_unrouted: bool,
-    /// Collect the outbox rows whose events were sent. The caller must take them regularly.
-    #[doc(hidden)]
-    pub sent_rows: bool,
 }
 
 /// `quarantine.scope`.

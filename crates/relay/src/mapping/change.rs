@@ -1,7 +1,7 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
-use crate::mapping::{EventRow, Mapping, Settings};
+use crate::mapping::{EventRow, KeyColumns, Mapping, Settings};
 use crate::outbox::{
     Command, Decision, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations,
 };
@@ -106,14 +106,12 @@ impl Ignored {
 pub struct Mapper {
     pub(crate) mapping: Mapping,
     relations: Relations,
-    /// Whether to set [`EventRow::table`].
-    pub(crate) identifies_tables: bool,
 }
 
 impl Mapper {
     /// Creates a mapper that knows no relations yet. It refuses rows that are due later.
     pub fn new(settings: Settings) -> Mapper {
-        Mapper { mapping: Mapping::new(settings), relations: Relations::default(), identifies_tables: false }
+        Mapper { mapping: Mapping::new(settings), relations: Relations::default() }
     }
 
     /// Keeps each row's trace context with its message, even if the message format does not publish it.
@@ -164,6 +162,12 @@ impl Mapper {
         self.mapping.schedules = true;
     }
 
+    /// Sets [`EventRow::row_key`] for the rows of these tables. Other tables keep their keys.
+    pub fn set_key_columns(&mut self, keys: Vec<KeyColumns>) {
+        self.mapping.keys.retain(|old| keys.iter().all(|new| new.relation != old.relation));
+        self.mapping.keys.extend(keys);
+    }
+
     /// Decodes and maps a [`crate::Frame::Change`]. The caller advances `position` only after a row change.
     pub fn map_change(&mut self, frame: &[u8], position: Position) -> Result<Item, DecodeError> {
         Ok(match decode(frame)? {
@@ -180,11 +184,8 @@ impl Mapper {
                     }
                     let is_copy = self.mapping.is_backfill || self.relations.is_copy(relation);
                     let mut row = self.mapping.map_row(layout, &new, position, is_copy);
-                    if self.identifies_tables {
-                        let index =
-                            self.mapping.settings.tables.iter().position(|name| *name == layout.table);
-                        row.table = index.and_then(|index| u16::try_from(index).ok());
-                    }
+                    let cell = |name: &str| new.get(self.relations.column_index(relation, name)?).copied();
+                    row.row_key = self.mapping.key_columns(layout).and_then(|columns| columns.key_of(cell));
                     Item::Event(row)
                 }
                 Some(Relation::Command(layout)) => match layout.read(&new, position) {

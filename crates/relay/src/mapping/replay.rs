@@ -63,10 +63,18 @@ impl Mapping {
                 Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, redirect))
             }
         };
+        // A copy for another destination does not reach the event's consumers, so it does not mark the row.
+        let cell = |name: &str| {
+            replay.columns.iter().position(|(column, ..)| **column == *name).map(|at| values[at])
+        };
+        let row_key = self
+            .key_columns(&layout)
+            .filter(|_| destination.is_none())
+            .and_then(|columns| columns.key_of(cell));
         let origin =
             ReplayOrigin { slot: replay.slot, id: replay.id, is_redirected: replay.exchange.is_some() };
         let (due_us, inserted_us) = if replay.fired { (None, None) } else { (row.due_us, row.inserted_us) };
-        EventRow { result, due_us, inserted_us, replay: Some(origin), ..row }
+        EventRow { result, due_us, inserted_us, replay: Some(origin), row_key, ..row }
     }
 
     /// Adds the replay header and applies the redirection, if any.

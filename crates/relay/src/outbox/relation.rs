@@ -32,6 +32,8 @@ struct Entry {
     until: Option<Lsn>,
     /// The relation has the column [`COPY_MARKER`].
     is_copy: bool,
+    /// The names of the columns.
+    columns: Vec<Box<[u8]>>,
 }
 
 /// A column that a source adds to rows that it has copied from the table, instead of receiving them at their commit.
@@ -218,7 +220,8 @@ impl Relations {
         };
         let until = followed.and_then(|table| table.until);
         let is_copy = message.columns.last().is_some_and(|column| column.name == COPY_MARKER.as_bytes());
-        self.entries.insert(message.id, Entry { relation, name: Some(name), until, is_copy });
+        let columns = message.columns.iter().map(|column| column.name.into()).collect();
+        self.entries.insert(message.id, Entry { relation, name: Some(name), until, is_copy, columns });
         described
     }
 
@@ -226,6 +229,11 @@ impl Relations {
     pub(crate) fn by_id(&self, id: u32, commit_lsn: Lsn) -> Option<&Relation> {
         let Entry { relation, until, .. } = self.entries.get(&id)?;
         Some(if until.is_some_and(|until| commit_lsn >= until) { &Relation::Other } else { relation })
+    }
+
+    /// The place of a column in the rows of relation `id`.
+    pub(crate) fn column_index(&self, id: u32, name: &str) -> Option<usize> {
+        self.entries.get(&id)?.columns.iter().position(|column| **column == *name.as_bytes())
     }
 
     /// Whether the rows of relation `id` are copies; see [`COPY_MARKER`].

@@ -55,8 +55,8 @@ pub(crate) struct OutstandingEvent {
     pub(crate) is_redirected: bool,
     /// The event belongs to a backfill, which all new events wait for. This is not set under `halt`.
     pub(crate) is_backfill: bool,
-    /// See [`EventRow::table`](crate::mapping::EventRow::table).
-    pub(crate) table: Option<u16>,
+    /// See [`EventRow::row_key`](crate::mapping::EventRow::row_key).
+    pub(crate) row_key: Option<Box<str>>,
     /// The event is being spilled because the broker rejects it or its route.
     pub(crate) was_rejected: bool,
     /// An operator has erased the event, so it must be neither sent nor stored.
@@ -146,7 +146,7 @@ impl OutstandingEvent {
             replay: None,
             is_redirected: false,
             is_backfill: false,
-            table: None,
+            row_key: None,
             was_rejected: false,
             is_erased: false,
             pace,
@@ -194,6 +194,11 @@ impl OutstandingEvent {
         }
     }
 
+    /// The key to store with the event. A replayed copy has none, because giving up the copy does not give up the event.
+    pub(crate) fn stored_row_key(&self) -> Option<Box<str>> {
+        self.row_key.clone().filter(|_| self.replay.is_none())
+    }
+
     pub(super) fn is_canary(&self) -> bool {
         matches!(self.target, AckTarget::Canary)
     }
@@ -217,7 +222,7 @@ impl OutstandingEvent {
             replay: self.replay,
             is_redirected: self.is_redirected,
             is_backfill: self.is_backfill,
-            table: self.table,
+            row_key: self.row_key,
             is_erased: self.is_erased,
             pace: if self.pace == Pace::Exempt { Pace::Exempt } else { Pace::Paced },
             ..next

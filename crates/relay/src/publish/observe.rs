@@ -11,6 +11,11 @@ use crate::message::{AGGREGATE_ID, AGGREGATE_TYPE, AggregateKey, HeaderValue, Re
 const TRACE_TEXT_MAX: usize = 512;
 
 impl Scheduler {
+    /// Whether any message of an event has reached a queue.
+    pub(crate) fn has_routed(&self) -> bool {
+        self.confirms > 0
+    }
+
     /// For each event here that holds the slot back, the id of its outbox row, if that is known.
     pub(crate) fn unacknowledged_ids(&self) -> impl Iterator<Item = Option<&str>> {
         let events = self.windows.events().chain(self.aggregates.queued()).map(|(_, event)| event);
@@ -37,9 +42,8 @@ impl OutstandingEvent {
             if let Some(traced) = &mut cx.telemetry.traced {
                 traced.extend(self.traced(key, kind));
             }
-            if let (OutcomeKind::Delivered | OutcomeKind::Unrouted, Some(table)) = (kind, self.table) {
-                let row = self.row_id().map(|id| SentRow { position: self.position, table, id: id.into() });
-                cx.telemetry.sent_rows.extend(row);
+            if let (OutcomeKind::Delivered | OutcomeKind::Unrouted, Some(key)) = (kind, &self.row_key) {
+                cx.telemetry.sent_rows.push(SentRow { position: self.position, key: key.clone() });
             }
         }
         if cx.telemetry.wants_outcomes {

@@ -221,6 +221,7 @@ impl Handler<'_> {
         self.stop_pacing(published(&event));
         self.exchange_exists(published(&event));
         let Some(replay) = event.replay else {
+            self.notify_route(published(&event), Reason::Unrouted, true);
             // The broker has answered, so an earlier failure of the route has ended.
             self.scheduler.aggregates.resume_all(self.scheduler.routes.confirmed(published(&event)));
             return self.accept_unrouted(id, event);

@@ -160,11 +160,13 @@ pub struct RowToStore {
     pub replay: Option<i64>,
     /// The event was erased while it waited for this task.
     pub is_erased: bool,
+    /// The JSON of the outbox row's key, if that row is to be marked.
+    pub row_key: Option<Box<str>>,
 }
 
 impl From<NewRow> for RowToStore {
     fn from(row: NewRow) -> Self {
-        Self { row, cause: None, due_us: None, replay: None, is_erased: false }
+        Self { row, cause: None, due_us: None, replay: None, is_erased: false, row_key: None }
     }
 }
 

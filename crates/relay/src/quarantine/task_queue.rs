@@ -350,5 +350,6 @@ fn new_row(row: &mut EventToQuarantine, index: &QuarantineIndex) -> RowToStore {
         due_us: None,
         replay: event.replay,
         is_erased: event.is_erased,
+        row_key: event.stored_row_key(),
     }
 }

@@ -156,7 +156,8 @@ impl Relay {
         // The time of the insert tells the versions of a reused id apart, even within a transaction or a backfill.
         let committed_us = row.inserted_us.unwrap_or(self.transaction.committed_us);
         let mut event = OutstandingEvent::new(position, first, more, target, committed_us);
-        event.table = row.table;
+        event.bytes += row.row_key.as_deref().map_or(0, str::len);
+        event.row_key = row.row_key;
         event.is_backfill = row.is_copy && row.replay.is_none() && settings.scope != QuarantineScope::Halt;
         if let Some(replay) = row.replay {
             event.replay = replay.id.filter(|_| !options.ignore_replay_ids);

@@ -137,8 +137,17 @@ impl Relay {
         }
     }
 
-    /// Removes and returns the rows that [`Options::sent_rows`](crate::Options::sent_rows) has collected. They do not include
-    /// events that were read from the quarantine table.
+    /// Whether any message of an event has reached a queue since the relay was created.
+    pub fn has_routed(&self) -> bool {
+        self.scheduler.has_routed()
+    }
+
+    /// Makes the relay note the keys of these tables' rows. The caller must then call [`Self::take_sent_rows`] regularly.
+    pub fn set_key_columns(&mut self, keys: Vec<crate::mapping::KeyColumns>) {
+        self.mapper.set_key_columns(keys);
+    }
+
+    /// Removes and returns the rows whose events were sent from memory. The key of a stored event is in its quarantine row.
     pub fn take_sent_rows(&mut self) -> Vec<crate::context::SentRow> {
         std::mem::take(&mut self.cx.telemetry.sent_rows)
     }

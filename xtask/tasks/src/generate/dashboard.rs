@@ -84,6 +84,10 @@ const ROWS: &[(&str, &[Panel])] = &[
         ],
     ),
     (
+        "Marking",
+        &[Panel("Delivered rows that are not marked yet", Unit::Number, &["postrider_unmarked_rows"])],
+    ),
+    (
         "Postgres",
         &[
             Panel(

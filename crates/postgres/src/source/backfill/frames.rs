@@ -3,6 +3,14 @@
 use bytes::{BufMut, BytesMut};
 use postrider_relay::Frame;
 
+/// Encodes a row of `postrider.existing`, which describes either a table or one of its rows.
+pub(crate) fn of_copy(row: &tokio_postgres::Row) -> Frame {
+    match row.get::<_, Option<Vec<u32>>>("types") {
+        Some(types) => relation(row.get("outbox"), &row.get::<_, Vec<&[u8]>>("cells"), &types),
+        None => insert(row.get("outbox"), &row.get::<_, Vec<Option<&[u8]>>>("cells")),
+    }
+}
+
 /// Encodes a Relation message. `names` holds the schema, the table and then the columns.
 pub(crate) fn relation(outbox: u32, names: &[&[u8]], types: &[u32]) -> Frame {
     let mut out = BytesMut::new();

@@ -3,9 +3,9 @@
 use postrider_relay::EpochUnit;
 
 use crate::error::{FatalProblem, Reason};
-use crate::source::backfill::outbox_table::{NUMBERS, Outbox, TIMES};
-use crate::sql::quote::{comma_list, double_quoted, literal};
-use crate::sql::target::Marking;
+use crate::source::backfill::outbox_table::{NUMBERS, Outbox, TEXTS, TIMES};
+use crate::sql::quote::{double_quoted, literal};
+use crate::sql::target::{FurtherMark, MarkValue, Marking};
 
 const BOOLEAN: u32 = 16;
 
@@ -13,6 +13,8 @@ const BOOLEAN: u32 = 16;
 pub(crate) struct Mark {
     /// A condition that holds if the row `o` still has to be sent.
     pub(crate) is_unmarked: String,
+    /// A condition that holds if the row `o` has the mark. A row with a status that is not listed meets neither condition.
+    pub(crate) is_marked: String,
     /// The SET clause that marks a row, or `None` if the row is deleted instead.
     assignment: Option<String>,
 }
@@ -20,7 +22,11 @@ pub(crate) struct Mark {
 impl Mark {
     pub(crate) fn find(outbox: &Outbox, marking: &Marking) -> Result<Self, FatalProblem> {
         let Some(name) = marking.column() else {
-            return Ok(Self { is_unmarked: "true".to_owned(), assignment: None });
+            return Ok(Self {
+                is_unmarked: "true".to_owned(),
+                is_marked: "false".to_owned(),
+                assignment: None,
+            });
         };
         let unsuitable = || {
             let what = format!("the table {} has no suitable column {name:?}", outbox.name);
@@ -30,24 +36,56 @@ impl Mark {
         };
         let column = outbox.find_column(name).ok_or_else(unsuitable)?;
         let (reference, type_id) = (column.reference(), column.type_id);
-        let (is_unmarked, value) = match marking {
+        let (is_unmarked, is_marked, value) = match marking {
             Marking::Status { published, unpublished, .. } => {
-                (is_any_of(&reference, unpublished), literal(published))
+                let value = literal(published);
+                (is_any_of(&reference, unpublished), format!("({reference} = {value}) is true"), value)
+            }
+            Marking::Fill(setting) if type_id == BOOLEAN && setting == name => {
+                // The planner does not know that the two tests are equivalent, and the poller's index may have either.
+                let is_false = if outbox.not_null.contains(&column.name) {
+                    format!(" and not {reference}")
+                } else {
+                    String::new()
+                };
+                (
+                    format!("({reference} is not true{is_false})"),
+                    format!("{reference} is true"),
+                    "true".to_owned(),
+                )
             }
             Marking::Fill(setting) => {
-                let (test, value) = match EpochUnit::split(setting).1 {
-                    None if type_id == BOOLEAN => ("is not true", "true".to_owned()),
-                    None if TIMES.contains(&type_id) => ("is null", "now()".to_owned()),
-                    Some(unit) if NUMBERS.contains(&type_id) => {
-                        ("is null", format!("floor(extract(epoch from now()) * {})", unit.per_second))
-                    }
-                    _ => return Err(unsuitable()),
-                };
-                (format!("{reference} {test}"), value)
+                let value = now(type_id, EpochUnit::split(setting).1).ok_or_else(unsuitable)?;
+                (format!("{reference} is null"), format!("{reference} is not null"), value)
             }
             Marking::Delete => unreachable!("a deletion has no column"),
         };
-        Ok(Self { is_unmarked, assignment: Some(format!("{} = {value}", double_quoted(name))) })
+        Ok(Self { is_unmarked, is_marked, assignment: Some(format!("{} = {value}", double_quoted(name))) })
+    }
+
+    /// Makes [`Self::statement`] write these columns too.
+    pub(crate) fn with_further(
+        mut self,
+        outbox: &Outbox,
+        marks: &[FurtherMark],
+    ) -> Result<Self, FatalProblem> {
+        for FurtherMark { column, value } in marks {
+            let value = outbox.find_column(column).and_then(|found| match value {
+                MarkValue::Now(None) if TEXTS.contains(&found.type_id) => Some("now()".to_owned()),
+                MarkValue::Now(unit) => now(found.type_id, *unit),
+                MarkValue::Constant(text) => Some(literal(text)),
+                MarkValue::Null => (!outbox.not_null.contains(column)).then(|| "null".to_owned()),
+            });
+            let Some(value) = value else {
+                let what = format!("the table {} has no suitable column {column:?}", outbox.name);
+                let why = "in outbox.published_also, now() needs a timestamp or a number with a unit such as \
+                    sent_at::epoch_ms, and null needs a column that allows it";
+                return Err(FatalProblem::new(Reason::MissingColumn, what, why));
+            };
+            self.assignment =
+                self.assignment.map(|first| format!("{first}, {} = {value}", double_quoted(column)));
+        }
+        Ok(self)
     }
 
     /// A statement that marks the rows `o` of `table` that satisfy `condition`. It returns a row for each that it has changed,
@@ -68,11 +106,22 @@ impl Mark {
     }
 }
 
-/// The literals have no cast, so they take the column's type, and the poller's partial index applies.
+/// The current time for a column of this type, if it can hold one.
+fn now(type_id: u32, unit: Option<EpochUnit>) -> Option<String> {
+    match unit {
+        None => TIMES.contains(&type_id).then(|| "now()".to_owned()),
+        Some(unit) => NUMBERS
+            .contains(&type_id)
+            .then(|| format!("floor(extract(epoch from now()) * {})", unit.per_second)),
+    }
+}
+
+/// Each value has its own term and takes the column's type, so that the planner can combine the poller's partial indexes.
 fn is_any_of(column: &str, values: &[Option<String>]) -> String {
-    let literals = comma_list(values.iter().flatten().map(|value| literal(value)));
-    let listed = (!literals.is_empty()).then(|| format!("{column} in ({literals})"));
-    let null = values.contains(&None).then(|| format!("{column} is null"));
-    let terms: Vec<String> = listed.into_iter().chain(null).collect();
+    let term = |value: &Option<String>| match value {
+        Some(value) => format!("{column} = {}", literal(value)),
+        None => format!("{column} is null"),
+    };
+    let terms: Vec<String> = values.iter().map(term).collect();
     if terms.is_empty() { "false".to_owned() } else { format!("({})", terms.join(" or ")) }
 }

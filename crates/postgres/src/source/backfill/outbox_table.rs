@@ -25,7 +25,7 @@ pub(super) const TIMES: [u32; 3] = [1082, 1114, 1184];
 /// `time` and `interval`.
 const DELAYS: [u32; 2] = [1083, 1186];
 /// `text`, `bpchar` and `varchar`.
-const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
+pub(super) const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
 
 /// Temporary functions used by [`Outbox::part`], [`Outbox::time`], [`Outbox::due_time`] and [`Outbox::bytes`].
 ///
@@ -84,6 +84,8 @@ pub(crate) struct Outbox {
     from: String,
     /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
+    /// The names of the columns that are declared NOT NULL.
+    pub(super) not_null: Vec<String>,
     sources: Columns,
     /// The value of `outbox.due`, if [`Self::with_due`] has set it.
     due: String,
@@ -104,7 +106,7 @@ impl Column {
     }
 
     /// The value's text form, passed through `convert`, or NULL.
-    fn printed(&self, convert: impl Fn(&str) -> String) -> String {
+    pub(super) fn printed(&self, convert: impl Fn(&str) -> String) -> String {
         let column = self.reference();
         let printed = convert(&format!("format('%s', {column})"));
         format!("case when {column} is distinct from null then {printed} end")
@@ -114,15 +116,15 @@ impl Column {
 /// Lists the columns of table $2 in schema $1, except generated columns, which are not streamed.
 const COLUMNS: &str = "
 with recursive base as (
-  select c.oid as outbox, a.attnum, a.attname, a.atttypid as type
+  select c.oid as outbox, a.attnum, a.attname, a.atttypid as type, a.attnotnull
   from pg_class c
   join pg_namespace n on n.oid = c.relnamespace
   join pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''
   where n.nspname = $1 and c.relname = $2 and c.relkind in ('r', 'p')
   union all
-  select b.outbox, b.attnum, b.attname, t.typbasetype
+  select b.outbox, b.attnum, b.attname, t.typbasetype, b.attnotnull
   from base b join pg_type t on t.oid = b.type and t.typtype = 'd')
-select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class c where c.oid = b.outbox)
+select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class c where c.oid = b.outbox), b.attnotnull
 from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
 order by b.attnum";
 
@@ -164,6 +166,7 @@ pub(crate) async fn describe_outbox(
         oid: first.get(0),
         from: if first.get(3) { name.to_string() } else { format!("only {name}") },
         columns: rows.iter().map(column).collect(),
+        not_null: rows.iter().filter(|row| row.get("attnotnull")).map(|row| row.get("attname")).collect(),
         sources: sources.clone(),
         due: String::new(),
         order: order_evidence(admin, first.get(0)).await?,
@@ -201,6 +204,7 @@ impl Outbox {
             name,
             oid,
             columns,
+            not_null: Vec::new(),
             sources: Columns::default(),
             due: String::new(),
             order: Evidence::default(),
@@ -232,7 +236,7 @@ impl Outbox {
         self.columns.iter().find(|column| column.name == name)
     }
 
-    fn mapped_column(&self, role: Role) -> Option<&Column> {
+    pub(super) fn mapped_column(&self, role: Role) -> Option<&Column> {
         self.find_column(&self.sources.get(role).column)
     }
 

@@ -23,7 +23,7 @@ use crate::source::backfill::frames;
 use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.
-const PAGE_ROWS: u64 = 200;
+pub(super) const PAGE_ROWS: u64 = 200;
 /// A page of large rows is read in parts of about this size. Each part is held in memory, so that the server never waits
 /// for a relay whose buffer is full.
 const PART_BYTES: i64 = 1024 * 1024;
@@ -219,12 +219,7 @@ impl Reader {
         let parameters: [Parameter<'_>; 4] =
             [(&self.slot, Type::TEXT), (&from, Type::INT8), (&to, Type::INT8), (&is_first, Type::BOOL)];
         for row in self.query(include_str!("page.sql"), &parameters).await? {
-            let (outbox, types): (u32, Option<Vec<u32>>) = (row.get("outbox"), row.get("types"));
-            let frame = match types {
-                Some(types) => frames::relation(outbox, &row.get::<_, Vec<&[u8]>>("cells"), &types),
-                None => frames::insert(outbox, &row.get::<_, Vec<Option<&[u8]>>>("cells")),
-            };
-            self.send(frame).await?;
+            self.send(frames::of_copy(&row)).await?;
         }
         Ok(())
     }

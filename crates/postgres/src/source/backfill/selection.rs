@@ -15,6 +15,7 @@ use crate::preflight::inspect::Inspection;
 use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::{self, Outbox};
 use crate::source::backfill::records::Records;
+use crate::source::backfill::table_key::{TableKey, has_receipts};
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 
@@ -40,7 +41,7 @@ pub(crate) struct Selection {
     outside: BTreeSet<u32>,
     checkpoint: u64,
     checkpoint_at: Option<String>,
-    /// With `outbox.published_at`, the condition for unmarked rows, by table OID.
+    /// With `outbox.published_at`, the condition for rows without a mark or a receipt, by table OID.
     unmarked: BTreeMap<u32, String>,
     records: Option<Records>,
 }
@@ -124,17 +125,26 @@ pub(crate) async fn select_rows(
             outboxes.extend(found.map(|outbox| outbox.sent_as(configured)));
         }
     }
+    let is_recorded = inspection.record.is_some();
     let checkpoint_at = inspection.record.as_ref().and_then(|record| record.confirmed_at.clone());
     let checkpoint = inspection.record.and_then(|record| record.confirmed_xid?.parse().ok()).unwrap_or(0);
     let mut unmarked = BTreeMap::new();
     if let Some(marking) = target.marking() {
         for outbox in &outboxes {
-            match Mark::find(outbox, marking) {
-                Ok(mark) => unmarked.insert(outbox.oid, mark.is_unmarked),
+            let mut condition = match Mark::find(outbox, marking) {
+                Ok(mark) => mark.is_unmarked,
                 // A table that has left the outbox need not have the column. None of its rows is marked then.
                 Err(_) if outside.contains(&outbox.oid) => continue,
                 Err(problem) => return Err(problem.into()),
             };
+            // The receipts of a relay that was removed do not count for a new one.
+            if is_recorded
+                && has_receipts(admin, "select").await?
+                && let Some(key) = TableKey::find_unique(admin, target, outbox).await?
+            {
+                condition = format!("{condition} and not {}", key.has_receipt(target.slot()));
+            }
+            unmarked.insert(outbox.oid, condition);
         }
     }
     let has_coverage = inspection.has_coverage;

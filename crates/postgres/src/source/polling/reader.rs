@@ -188,7 +188,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Splits the text form of a row into its fields. `buffer` receives their bytes.
-fn row_fields<'a>(record: &[u8], buffer: &'a mut Vec<u8>) -> Vec<Option<&'a [u8]>> {
+pub(crate) fn row_fields<'a>(record: &[u8], buffer: &'a mut Vec<u8>) -> Vec<Option<&'a [u8]>> {
     let (mut fields, mut ranges) = (Fields::of(record), Vec::new());
     while !fields.is_done {
         let start = buffer.len();

@@ -1,15 +1,18 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
 use postrider_postgres::internal::doctor::{check_feature, rehearse_feature};
-use postrider_postgres::internal::prune::{check_older_rows, check_partitions};
+use postrider_postgres::internal::prune::check_partitions;
+use postrider_postgres::internal::prune::mark::{self, LeftOut, Purpose, Unmarked};
 use postrider_postgres::internal::{Feature, Marking};
 use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_rabbitmq::internal::{missing_canary_permissions, refused_canary_queue};
 use postrider_rabbitmq::{Endpoint, Settings};
+use postrider_relay::RowFilter;
 
 use super::finding::{Finding, Level};
 use super::list::Code;
 use crate::config::{Config, build};
+use crate::output::table::count;
 
 /// Checks the features as the role of `postgres.url`, which is the one that runs them. Their statements are run only if
 /// the relay `can_deliver`, because they would otherwise fail for the same reason.
@@ -39,9 +42,8 @@ pub(super) async fn check_postgres(
     }
     let retention = config.prune.older_than.map(|older_than| build::retention(config, older_than));
     let marking = config.outbox.marking();
-    // The cause of an error is reported below.
-    for problem in check_older_rows(admin, target).await.unwrap_or_default() {
-        findings.push(Finding::postgres(Code::Feature, Level::Warning, problem.what, problem.why));
+    if marking.is_some() {
+        findings.extend(Box::pin(check_marks(admin, target, config, can_deliver)).await);
     }
     for (key, feature) in [
         ("recover.auto", recovers.then_some(Feature::Recovery)),
@@ -71,6 +73,33 @@ pub(super) async fn check_postgres(
         });
     }
     findings
+}
+
+/// Warns about rows that stay unmarked. If a query fails, the rehearsal reports the cause.
+async fn check_marks(
+    admin: &Admin,
+    target: &RelayTarget,
+    config: &Config,
+    can_deliver: bool,
+) -> Vec<Finding> {
+    let filter = RowFilter::new(build::mapping(config));
+    let left_out = LeftOut::find(admin, target, filter.as_ref(), Purpose::Warning).await.unwrap_or_default();
+    let problems = left_out.iter().map(LeftOut::problem).chain(mark::bypassed_archive(target));
+    let mut warnings: Vec<_> = problems.map(|problem| (problem.what, problem.why)).collect();
+    if let Ok(Some(Unmarked { rows, error: Some(error) })) = Unmarked::read(admin, target.slot()).await {
+        let what = format!("{} could not be marked as published yet", count(rows, "delivered row"));
+        warnings
+            .push((what, format!("the relay keeps trying: {}", error.lines().next().unwrap_or_default())));
+    }
+    if can_deliver && matches!(mark::keeps_receipts(admin).await, Ok(false)) {
+        let why = "it infers from transaction ids which rows to mark, and leaves those in doubt; run postrider init, and \
+            grant select, insert, update and delete on that table to the relay's role";
+        warnings.push(("the relay cannot use the table postrider.receipt".to_owned(), why.to_owned()));
+    }
+    warnings
+        .into_iter()
+        .map(|(what, why)| Finding::postgres(Code::Feature, Level::Warning, what, why))
+        .collect()
 }
 
 /// Checks the canary's connection, permissions and queue. `fix` grants the permissions.

@@ -214,8 +214,9 @@ findings! {
     "Set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
-     cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, unsent rows are older \
-     than the relay, or a trigger could not be tried."
+     cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, the settings \
+     select no new row, rows were [left out or cannot be marked](replacing-a-poller.md#which-rows-are-marked), the relay \
+     cannot keep receipts, deleted rows bypass the archive, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \

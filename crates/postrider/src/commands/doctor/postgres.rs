@@ -160,8 +160,9 @@ async fn foreign_logins(admin: &Admin) -> Result<Option<Finding>, Error> {
 
 /// Runs the relay's own statements and rolls them back.
 async fn rehearse(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
-    let features =
-        [config.prune.older_than.is_some(), config.outbox.marking().is_some(), config.canary.every.is_some()];
+    // Marking has one connection for the receipts and one for the marks.
+    let marks = config.outbox.marking().is_some();
+    let features = [config.prune.older_than.is_some(), marks, marks, config.canary.every.is_some()];
     let workload = Workload {
         spills: config.limits.spill_bytes > 0,
         feature_connections: features.into_iter().filter(|is_enabled| *is_enabled).count(),

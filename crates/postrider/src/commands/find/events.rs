@@ -74,7 +74,7 @@ pub(super) async fn collect(
         let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
         if let Some(own) = own.last() {
             apply_stored(&mut event, own, found.now_us);
-        } else if is_filtered {
+        } else if is_filtered && row.proof != RowProof::Marked {
             event.state = State::Filtered;
             "the row does not match outbox.only; if that column has changed since the insert, the event may have been sent".clone_into(&mut event.detail);
             event.next_step = Some(format!("to send it anyway: {REPLAY} --include-filtered"));
@@ -177,7 +177,7 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
     let (state, detail, next_step) = match &row.proof {
         // `postrider.cancellation` stores the time at which `cancel` was called. The transaction may have committed
         // later.
-        RowProof::Passed if is_cancelled && !is_early => (
+        RowProof::Passed | RowProof::Marked | RowProof::Unmarked if is_cancelled && !is_early => (
             State::Unknown,
             "cancel was called before it was due, but the relay has no record of having stopped it; it was sent if that \
              transaction committed after the due time"
@@ -199,6 +199,11 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
             "the row may be older than the relay, or in a range that an operator has skipped".to_owned(),
             replay,
         ),
+        RowProof::Unmarked => (
+            State::Unknown,
+            "the row is not marked as published, and the relay has no record of having sent it".to_owned(),
+            replay,
+        ),
         RowProof::NotPassed if is_early => {
             (State::Scheduled, "it is not due yet, and the relay has not stored it yet".to_owned(), None)
         }
@@ -214,9 +219,11 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
             "the row may have been updated, and it was sent only if it matched outbox.only when it was inserted".to_owned(),
             replay,
         ),
-        RowProof::Passed => {
+        RowProof::Passed | RowProof::Marked => {
             event.reason = None;
-            let mut detail = if has_filter {
+            let mut detail = if row.proof == RowProof::Marked {
+                "its row is recorded as published, so RabbitMQ has confirmed it"
+            } else if has_filter {
                 "it was sent, unless an update of the last few seconds has made it match outbox.only"
             } else {
                 "RabbitMQ has confirmed it"

@@ -45,8 +45,9 @@ fn synonyms(role: Role) -> &'static str {
     }
 }
 
-const PUBLISHED: &str = "publishedat publishedon processedat processedon sentat senton dispatchedat deliveredat \
-                         published processed sent dispatched";
+/// What a poller calls a row that it has sent, as in `is_processed` or `completed_at`.
+const PUBLISHED: &str =
+    "published processed sent dispatched delivered relayed completed finished handled forwarded done";
 
 /// The column that looks like a poller's status, and what is known about its values.
 pub(super) struct Status {
@@ -136,15 +137,17 @@ impl Proposal {
     /// The settings are comments, because they make the relay change the table.
     fn guess_marking(&mut self, table: &TableSample, status: Option<&Status>) {
         const HEADING: &str = "To take over from your own poller and keep its cleanup job working:";
-        let filled =
-            find(table, PUBLISHED, |column| matches!(column.class, TypeClass::Time | TypeClass::Bool));
+        let (time, flag) =
+            (published_column(table, TypeClass::Time), published_column(table, TypeClass::Bool));
+        let set_time = time.map(|column| format!("{}=now()", column.name));
+        let set_flag = flag.map(|column| format!("{}=true", column.name));
         let Some(Status { column, counts, declared }) = status else {
-            if let Some(column) = filled {
+            if let Some(column) = flag.or(time) {
                 self.comment(HEADING);
                 self.comment(&format!("published_at = {}", toml::Value::from(&*column.name)));
+                self.propose_further_marks(flag.and(set_time));
             } else {
-                self.comment("To take over from your own poller, if it deletes what it has sent:");
-                self.comment("delete_published = true");
+                self.comment("No column seems to record what was sent. If you have a poller, see \"Replacing your own poller\".");
             }
             return;
         };
@@ -161,10 +164,18 @@ impl Proposal {
         self.comment(&format!("published_at = {}", toml::Value::from(&**column)));
         self.comment(&format!("published_value = {}", value(published)));
         self.comment(&format!("unpublished_values = {}", toml::Value::from(unpublished)));
+        self.propose_further_marks(set_time.into_iter().chain(set_flag));
         let rows =
             counts.iter().map(|(value, rows)| format!("{rows} {}", value.as_deref().unwrap_or("null")));
         let rows = rows.collect::<Vec<_>>().join(", ");
         self.comment(&format!("Compare these guesses with your poller. Rows by {column}: {rows}"));
+    }
+
+    fn propose_further_marks(&mut self, items: impl IntoIterator<Item = String>) {
+        let items = Vec::from_iter(items);
+        if !items.is_empty() {
+            self.comment(&format!("published_also = {}", toml::Value::from(items)));
+        }
     }
 
     pub(super) fn guess_due(&mut self, table: &TableSample) {
@@ -194,6 +205,14 @@ impl Proposal {
             self.set("occurred_at", "", &format!("no row shows the unit; you can set \"{name}::epoch_ms\""));
         }
     }
+}
+
+/// Finds a column of this class in which a poller may record that it has sent the row.
+fn published_column(table: &TableSample, class: TypeClass) -> Option<&TableColumn> {
+    PUBLISHED.split(' ').find_map(|word| {
+        let names = format!("{word}at {word}on {word}date {word}time date{word} {word} is{word} was{word}");
+        find(table, &names, |column| column.class == class)
+    })
 }
 
 fn due_column(table: &TableSample) -> Option<&TableColumn> {

@@ -56,6 +56,16 @@ pub(super) fn page(report: &Report, name: &str) -> String {
         // The first line describes the problem. The rest are fixes.
         lines.push(("quarantine", format!("unknown: {}", error.lines().next().unwrap_or_default())));
     }
+    if let Some(unmarked) =
+        report.unmarked.as_ref().filter(|unmarked| unmarked.rows > 0 || unmarked.error.is_some())
+    {
+        let cause = unmarked
+            .error
+            .as_deref()
+            .and_then(|error| error.lines().next())
+            .map(|error| format!(": {error}"));
+        lines.push(("unmarked", table::count(unmarked.rows, "delivered row") + &cause.unwrap_or_default()));
+    }
     match (&report.relay, &report.relay_error) {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
         (None, error) => lines.push(("relay", or_dash(error.as_ref()))),
@@ -263,6 +273,7 @@ mod tests {
                 reasons: [("follower".to_owned(), 10), ("unrouted".to_owned(), 5)].into(),
                 complete: true,
             }),
+            unmarked: None,
             quarantine_error: None,
             relay: None,
             relay_error: Some("no relay answers".to_owned()),

@@ -1,6 +1,7 @@
 //! Validates the keys that say how a published row is marked.
 
 use anyhow::{Result, ensure};
+use postrider_relay::EpochUnit;
 
 use crate::config::Outbox;
 
@@ -11,6 +12,21 @@ pub(super) fn check(outbox: &Outbox) -> Result<()> {
     ensure!(
         !outbox.delete_published || column.is_empty(),
         "use outbox.delete_published with outbox.published_at: a row is either deleted or marked, so remove one of them"
+    );
+    let mut written = vec![EpochUnit::split(column).0.to_owned()];
+    for mark in outbox.further_marks() {
+        ensure!(!column.is_empty(), "use outbox.published_also: it needs outbox.published_at");
+        ensure!(
+            !written.contains(&mark.column),
+            "read outbox.published_also: the column {} is set twice",
+            mark.column
+        );
+        written.push(mark.column);
+    }
+    ensure!(
+        !(unpublished.first().is_some_and(|value| value.starts_with('['))
+            && unpublished.last().is_some_and(|value| value.ends_with(']'))),
+        "read outbox.unpublished_values: in a variable or with --set, a list has no brackets or quotes, as in new,claimed"
     );
     if published.is_empty() && unpublished.is_empty() {
         return Ok(());
@@ -67,6 +83,11 @@ mod tests {
             ("published_at=s published_value=null unpublished_values=new", "cannot be NULL"),
             ("published_at=s published_value=sent unpublished_values=new only=s=new", "remove that filter"),
             ("published_at=s delete_published=true", "either deleted or marked"),
+            ("published_also=at=now()", "it needs outbox.published_at"),
+            ("published_at=s published_also=s=null", "set twice"),
+            ("published_at=s published_also=tries=tries+1", "cannot be an expression"),
+            ("published_at=s published_also=at::epoch_ms=1", "only now()"),
+            (r#"published_at=s published_value=sent unpublished_values=["new","claimed"]"#, "no brackets"),
             ("only=s!=sent", "only for equality"),
             ("only=tries<=3", "only for equality"),
             ("only=s<>sent", "only for equality"),

@@ -32,6 +32,14 @@ impl<S: EventSource> MainLoop<S> {
             warn!(events, "outbox.only has ignored every event so far; check it with postrider preview");
         }
         self.update_handover(now, &snapshot);
+        if let Some(events) =
+            self.maintenance.drop_watch.observe(now, snapshot.counters.unrouted, self.relay.has_routed())
+        {
+            warn!(
+                events,
+                "every event so far was dropped because no queue is bound; check the exchange and the routing key"
+            );
+        }
         let is_active = self.session.is_open();
         if is_active && !snapshot.quarantine_away {
             self.maintenance.set_quarantine_total(snapshot.quarantine_events);
@@ -134,6 +142,7 @@ impl<S: EventSource> MainLoop<S> {
             SessionState::Closed(NoSession::Outage(why) | NoSession::Recovering(why)) => {
                 (NotReady::Postgres, why.clone())
             }
+            _ if self.receipts.error().is_some() => (NotReady::Postgres, self.receipts.error()?.to_owned()),
             SessionState::Open | SessionState::CutOff => match trouble {
                 // A missing standby also blocks the quarantine's commits, and then it is the cause to report.
                 None

@@ -2,6 +2,7 @@
 
 mod pollers;
 mod preparation;
+mod receipts;
 mod scenario;
 
 use anyhow::Result;

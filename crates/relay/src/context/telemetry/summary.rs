@@ -27,10 +27,8 @@ pub struct EventSummary {
 pub struct SentRow {
     /// The event's position.
     pub position: Position,
-    /// The index of the row's table among the configured ones.
-    pub table: u16,
-    /// The value of its id column.
-    pub id: Box<str>,
+    /// The JSON of the row's key.
+    pub key: Box<str>,
 }
 
 /// The outcome of an event that has a sampled trace context.

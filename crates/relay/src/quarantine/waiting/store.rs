@@ -226,5 +226,12 @@ fn row_to_store(EventToStore { event, aggregate, key, cause, due_us }: &mut Even
         committed_us: event.committed_us,
         draft: event.take_stored(),
     };
-    RowToStore { row, cause: Some(*cause), due_us: *due_us, replay: event.replay, is_erased: event.is_erased }
+    RowToStore {
+        row,
+        cause: Some(*cause),
+        due_us: *due_us,
+        replay: event.replay,
+        is_erased: event.is_erased,
+        row_key: event.stored_row_key(),
+    }
 }

@@ -23,7 +23,7 @@ impl Kind {
     pub(super) fn tables(self) -> String {
         let marker = match self {
             Self::Timestamp => ", sent_at timestamptz",
-            Self::Status => ", status shop.status not null default 'new'",
+            Self::Status => ", status shop.status not null default 'new', sent_at timestamptz",
             Self::Deleting => "",
         };
         format!(
@@ -48,7 +48,7 @@ impl Kind {
     pub(super) fn finish(self) -> &'static str {
         match self {
             Self::Timestamp => "update shop.events set sent_at = now()",
-            Self::Status => "update shop.events set status = 'sent'",
+            Self::Status => "update shop.events set status = 'sent', sent_at = now()",
             Self::Deleting => "delete from shop.events",
         }
     }

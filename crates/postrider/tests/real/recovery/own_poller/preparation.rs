@@ -7,7 +7,7 @@ use super::wait_ids;
 use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
 
 /// A table whose numeric status is 0 for a new row, 1 for a claimed one, and 2 for a sent one.
-async fn with_rows(test: &str, rows: &str) -> Result<TestEnv> {
+pub(super) async fn with_rows(test: &str, rows: &str) -> Result<TestEnv> {
     let mut env = TestEnv::uninitialized(Scope::shared(test).await?).await?;
     env.execute(&format!(
         "create table events (id int primary key, status int not null default 0, event_type text default 'placed',
@@ -21,7 +21,7 @@ async fn with_rows(test: &str, rows: &str) -> Result<TestEnv> {
     Ok(env)
 }
 
-fn use_status(env: &mut TestEnv) {
+pub(super) fn use_status(env: &mut TestEnv) {
     for (key, value) in [("published_at", "status"), ("published_value", "2"), ("unpublished_values", "0,1")]
     {
         env.set(&format!("outbox.{key}"), value);
@@ -29,7 +29,7 @@ fn use_status(env: &mut TestEnv) {
 }
 
 /// Empties the queue, and returns the sorted ids of its messages.
-async fn received(env: &TestEnv) -> Result<String> {
+pub(super) async fn received(env: &TestEnv) -> Result<String> {
     let mut ids = Vec::new();
     while let Some(message) = env.queue.take().await? {
         ids.push(message.message_id().to_owned());
@@ -183,5 +183,79 @@ async fn rows_without_a_subscriber_do_not_delay_a_backfill() -> Result<()> {
         ensure!(printed.contains(&format!("existing rows: 240 sent, {outcome}")), "{printed}");
         assert_eq!(env.text("select count(*)::text from events where status <> 2").await?, unmarked);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backfill_that_reaches_no_queue_fails_and_deletes_nothing() -> Result<()> {
+    let mut env = with_rows("wrong route", "(0, 0)").await?;
+    env.execute("insert into events select generate_series(1, 449); grant delete on events to public")
+        .await?;
+    env.queue.unbind(env.name(), "#").await?;
+    env.set("outbox.delete_published", "true");
+    env.set("quarantine.unrouted", "drop");
+    let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
+    ensure!(refusal.contains("none of the existing rows has reached a queue (450"), "{refusal}");
+    env.grant().await?;
+    expect_fatal_error(&env.program, &["init --existing skip"]).await?;
+    assert_eq!(env.text("select count(*)::text from events").await?, "450");
+    env.queue.bind(env.name(), "*.placed").await?;
+    ensure!(expect(&env.admin, "init --existing publish", 0).await?.0.contains("450 sent"));
+    let mut relay = env.start_relay().await?;
+    env.execute("insert into events (id, event_type) values (500, 'unwanted'), (501, 'unwanted')").await?;
+    relay.wait_log("every event so far was dropped", LIMIT).await?;
+    assert_eq!(relay.count_lines("event.unwanted"), 1);
+    wait_ids(&env, "events", "").await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_repeated_init_accepts_missing_rows_and_sends_those_of_a_forgotten_status() -> Result<()> {
+    let mut env = with_rows("repeated init", "(1, 0), (2, 9), (3, 9)").await?;
+    use_status(&mut env);
+    expect(&env.admin, "init --existing publish", 0).await?;
+    assert_eq!(received(&env).await?, "1");
+    env.execute("insert into events values (4), (5); delete from events where id = 4").await?;
+    let (printed, _) = expect(&env.admin, "init --existing publish", 0).await?;
+    ensure!(printed.contains("existing rows: 0 sent"), "{printed}");
+    env.set("outbox.unpublished_values", "0,1,9");
+    expect(&env.admin, "init --existing publish", 0).await?;
+    env.grant().await?;
+    let mut relay = env.start_relay().await?;
+    wait_ids(&env, "events where status = 2", "1 2 3 5").await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+    assert_eq!(received(&env).await?, "2 3 4 5");
+    env.execute("insert into events values (6), (7); update events set status = 2").await?;
+    start_over(&env, "discard 2 pending and 0 stored events").await
+}
+
+#[tokio::test]
+async fn settings_that_select_no_new_row_are_refused_although_none_is_waiting() -> Result<()> {
+    let env = with_rows("no new row", "(1, 2)").await?;
+    env.execute(
+        "delete from events;
+         create domain stage as text check (value in ('PENDING', 'SENT'));
+         alter table events add a text default 'PENDING', add b varchar(9) check (b in ('PENDING', 'SENT')), add c stage,
+           add d timestamptz not null, add completed_at timestamptz",
+    ).await?;
+    let status = |column| {
+        let program = env.admin.clone().set("outbox.published_at", column);
+        program.set("outbox.published_value", "SENT").set("outbox.unpublished_values", "pending")
+    };
+    for (program, phrase) in [
+        (status("a"), "has a=PENDING by default"),
+        (status("b"), "allows only PENDING, SENT"),
+        (status("c"), "allows only PENDING, SENT"),
+        (env.admin.clone().set("outbox.only", "c=NEW"), "allows only PENDING, SENT"),
+        (env.admin.clone().set("outbox.published_at", "d"), "already counts as published"),
+        (status("a").set("outbox.published_also", "d=null"), "no suitable column"),
+    ] {
+        let (_, refusal) = expect(&program, "init --existing publish", 1).await?;
+        ensure!(refusal.contains(phrase), "{refusal}");
+    }
+    ensure!(command(&status("a"), "doctor").await?.stdout.contains("has a=PENDING by default"));
+    let (config, _) = expect(&env.admin, "config --from-table events", 0).await?;
+    ensure!(config.contains(r#"# published_also = ["completed_at=now()"]"#), "{config}");
     Ok(())
 }

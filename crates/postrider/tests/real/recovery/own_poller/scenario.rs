@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::Consumer;
 use testenv::oracle::{Truth, judge};
 use testenv::process::{Account, WorkDir};
-use testenv::{Scope, Source};
+use testenv::{Scope, Source, Sql};
 
 use super::pollers::{Kind, Poller, write_events};
 use crate::support::{LIMIT, RelayProcess, Section, TestEnv, expect};
@@ -19,6 +19,9 @@ struct Reader {
     env: TestEnv,
     directory: WorkDir,
     file: Option<PathBuf>,
+    kind: Kind,
+    /// A session of the role that owns the table.
+    owner: Sql,
     relay: Option<RelayProcess>,
 }
 
@@ -41,7 +44,7 @@ impl Reader {
             if language == "sql" {
                 // This gives the role its password.
                 self.env.grant().await?;
-                self.env.execute(&block).await?;
+                self.owner.batch_execute(&block).await?;
                 continue;
             }
             for line in block.lines() {
@@ -69,8 +72,12 @@ impl Reader {
         }
         if let Some((arguments, name)) = arguments.split_once(" > ") {
             let mut config = expect(program, arguments, 0).await?.0;
-            for key in ["published_at", "published_value", "unpublished_values", "delete_published"] {
+            for key in ["published_at", "published_value", "unpublished_values", "published_also"] {
                 config = config.replace(&format!("# {key} ="), &format!("{key} ="));
+            }
+            ensure!(!config.contains("delete_published"), "{config}");
+            if self.kind == Kind::Deleting {
+                config = config.replace("[outbox]", "[outbox]\ndelete_published = true");
             }
             self.file = Some(self.directory.write(name, &config)?);
             return Ok(config);
@@ -84,17 +91,41 @@ impl Reader {
     }
 }
 
+/// Creates a role with the privileges that the page names, and makes it run the commands.
+async fn create_owner(env: &mut TestEnv) -> Result<Sql> {
+    let role = env.scope.named("owner");
+    env.execute(&format!("create role {role} login password 'relay-secret'")).await?;
+    for (_, block) in Section::find(PAGE, "Privileges")?.all_code_blocks() {
+        env.execute(
+            &block.replace("database shop", &format!("database {}", env.name())).replace("shop_owner", &role),
+        )
+        .await?;
+    }
+    if env.postgres_version().await? < 16 {
+        // Another test on this server may have created the role.
+        env.execute(
+            "do $$ begin create role postrider_relay login replication;
+             exception when duplicate_object or unique_violation then end $$",
+        )
+        .await?;
+    }
+    let url = env.scope.postgres_url(&role, "relay-secret");
+    env.admin = env.admin.clone().set("postgres.url", &url);
+    Sql::connect(&url).await
+}
+
 /// Waits until `events` more have arrived.
 async fn wait_for_more(consumer: &Consumer, events: usize) -> Result<()> {
     consumer.wait_distinct(consumer.distinct() + events, LIMIT).await
 }
 
 async fn rehearse_take_over_check_and_go_back(kind: Kind) -> Result<()> {
-    let env = TestEnv::uninitialized(Scope::shared("replace a poller").await?).await?;
-    env.execute(&kind.tables()).await?;
+    let mut env = TestEnv::uninitialized(Scope::shared("replace a poller").await?).await?;
+    let owner = create_owner(&mut env).await?;
+    owner.batch_execute(&kind.tables()).await?;
     let (scope, consumer) = (env.scope.clone(), Consumer::start(&env.queue).await?);
     let directory = WorkDir::create("poller", Account::current())?;
-    let mut reader = Reader { env, directory, file: None, relay: None };
+    let mut reader = Reader { env, directory, file: None, kind, owner, relay: None };
     let procedure = async {
         let (mut poller, is_rehearsed) = (Poller::start(kind, &scope).await?, Cell::new(false));
         let rehearsal = async {
@@ -133,6 +164,10 @@ async fn rehearse_take_over_check_and_go_back(kind: Kind) -> Result<()> {
     let lost: Vec<_> = verdict.lost.iter().filter(|lost| truth.event(&lost.message_id).is_some()).collect();
     ensure!(lost.is_empty() && verdict.ghosts.is_empty() && verdict.out_of_order.is_empty(), "{verdict}");
     assert_eq!(verdict.duplicates, unrecorded, "only the half of a batch is repeated");
+    if kind == Kind::Status {
+        let without_time = "select count(*)::text from shop.events where status = 'sent' and sent_at is null";
+        assert_eq!(reader.env.text(without_time).await?, "0");
+    }
     let left = "select (select count(*) from postrider.relay) || ' ' || count(*) from pg_replication_slots
         where database = current_database()";
     assert_eq!(reader.env.text(left).await?, "0 0");

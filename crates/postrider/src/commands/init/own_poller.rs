@@ -2,7 +2,7 @@
 //! was tried beside that poller before.
 
 use anyhow::bail;
-use postrider_postgres::internal::setup::takeover;
+use postrider_postgres::internal::setup::own_poller;
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{
     Admin, Backfill, BackfillProgress, Error, FatalProblem, Inspection, Reason, RelayTarget,
@@ -10,12 +10,12 @@ use postrider_postgres::{
 
 use crate::cli::{Existing, Init};
 use crate::commands::row_selection;
-use crate::config::{Config, build};
+use crate::config::Config;
 use crate::output::{notice, print};
 
-/// Checks which rows the settings select. If the relay was only prepared, it is removed so that `init` sets it up again with a
-/// backfill. Returns whether that has happened, or would happen without `--dry-run`.
-pub(super) async fn prepare(
+/// Checks which rows the settings select. Returns true if the relay was only rehearsed, so that `init` must remove it and set it
+/// up again with a backfill.
+pub(super) async fn must_start_over(
     config: &Config,
     init: &Init,
     admin: &Admin,
@@ -33,13 +33,19 @@ pub(super) async fn prepare(
     let starts_over = publishes
         && marking.is_some()
         && config.outbox.message_prefix.is_empty()
-        && takeover::is_unused(admin, target, &inspection).await?;
+        && own_poller::is_unused(admin, target, &inspection).await?;
     if inspection.record.is_some() && !starts_over {
         if publishes
             && inspection.backfill().is_some()
-            && takeover::would_repeat(admin, target, &inspection).await?
+            && own_poller::has_finished_rows(admin, target, &inspection).await?
         {
-            return Err(would_repeat(admin, target, &inspection).await?.into());
+            if own_poller::would_repeat(admin, target, &inspection).await? {
+                return Err(would_repeat(admin, target, &inspection).await?.into());
+            }
+            notice(
+                "the rows of some pending events are gone, and the relay will still send those events; if your own poller has \
+                 sent them, remove the relay first, as described under Replacing your own poller in the manual",
+            );
         }
         return Ok(false);
     }
@@ -56,29 +62,33 @@ pub(super) async fn prepare(
         let BackfillProgress { rows, sent } = source::count_backfill(admin, target, rows).await?;
         bail!(
             "decide about the rows that {} shows as unsent (currently {}): use --existing publish to send them, or \
-             --existing skip to give them up; to prepare a later takeover, use --roles",
+             --existing skip to give them up; to rehearse beside your poller, use --roles",
             marking.key(),
             rows - sent
         );
     }
-    if starts_over {
-        build::publisher(config)?;
-        takeover::remove_unused(admin, target, &inspection).await?;
-        print(&format!(
-            "relay {}: it has never run, so it starts over with the unsent rows\n",
-            target.slot()
-        ))?;
-    }
     Ok(starts_over)
+}
+
+/// Removes a relay for which [`must_start_over`] is true.
+pub(super) async fn remove_unused(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+    let inspection = preflight::inspect(admin, target).await?;
+    let events = own_poller::describe_events(admin, target, &inspection).await?;
+    own_poller::remove_unused(admin, target, &inspection).await?;
+    print(&format!(
+        "relay {}: it has never run, so it starts over with the unsent rows, and discards its copies of {events}\n",
+        target.slot()
+    ))
 }
 
 async fn would_repeat(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<Error, Error> {
     let what =
         format!("the relay {} would repeat events whose rows are already marked or deleted", target.slot());
+    let events = own_poller::describe_events(admin, target, inspection).await?;
     let resume = if inspection.check_backfill_done(target).is_ok() { "run" } else { "recover" };
     let why = format!(
-        "if your own poller has sent them, stop it and start over with the following steps, which discard the relay's \
-         pending and stored events and send the unmarked rows; otherwise continue with postrider {resume}"
+        "if your own poller has sent them, stop it and start over with the following steps, which discard \
+         {events} and send the unmarked rows; otherwise continue with postrider {resume}"
     );
     refusal(admin, target, inspection, what, why).await
 }
@@ -90,10 +100,13 @@ pub(super) async fn too_late(
     inspection: &Inspection,
 ) -> Result<Error, Error> {
     let what = format!("{} was created without --existing publish", inspection.source_name(target));
-    let why = "postrider replay publishes older rows; if instead you are taking over from your own poller, stop it and the \
-        relay, and start over with the following steps, which discard the relay's pending and stored events and send every \
-        row that is not marked as published";
-    refusal(admin, target, inspection, what, why.to_owned()).await
+    let events = own_poller::describe_events(admin, target, inspection).await?;
+    let why = format!(
+        "postrider replay publishes older rows; if instead you are taking over from your own poller, stop it and the \
+        relay, and start over with the following steps, which discard {events} and send every \
+        row that is not marked as published"
+    );
+    refusal(admin, target, inspection, what, why).await
 }
 
 async fn refusal(
@@ -103,6 +116,6 @@ async fn refusal(
     what: String,
     why: String,
 ) -> Result<Error, Error> {
-    let cure = takeover::steps_to_start_over(admin, target, inspection).await?;
+    let cure = own_poller::steps_to_start_over(admin, target, inspection).await?;
     Ok(FatalProblem { reason: Reason::ExistingRows, what, why, cure }.into())
 }

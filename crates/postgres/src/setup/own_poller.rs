@@ -3,8 +3,11 @@
 //! Such a relay has collected every event since its set-up, although the poller has sent them. The marks in the table are then
 //! the only record of what is still unsent, so the relay must be removed and set up again with a backfill.
 
+mod pending_rows;
+
 use postrider_relay::internal::ShellCommand;
 
+use self::pending_rows::{CHANGES_MAX, WHAT, decoded_changes, has_marked_row};
 use super::polling::{init_command, pausing_writers};
 use super::slot::{UnsentEvents, slot_drop, slot_forget};
 use crate::connect::admin::Admin;
@@ -12,7 +15,6 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::coverage::full_xid;
 use crate::preflight::inspect::Inspection;
-use crate::preflight::relay_row;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::mark::Mark;
 use crate::source::backfill::outbox_table::Outbox;
@@ -20,10 +22,14 @@ use crate::sql::quote::{comma_list, double_quoted, literal};
 use crate::sql::target::{Marking, RelayTarget};
 use crate::{preflight, source};
 
-const WHAT: &str = "compare the pending events with the outbox";
-
-/// The most changes to examine. The count of pending events only has to exceed that of the unsent rows.
-const CHANGES_MAX: u32 = 30_000;
+/// The events that a stopped relay has not acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub struct Pending {
+    /// Their number.
+    pub events: u64,
+    /// False if the count has stopped early.
+    pub is_exact: bool,
+}
 
 /// Whether the relay is recorded, but has never read an event, has had no backfill, and has stored nothing.
 pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<bool, Error> {
@@ -39,7 +45,8 @@ pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspect
         && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default())
 }
 
-fn is_active(inspection: &Inspection) -> bool {
+/// Whether a relay holds the slot or the lease.
+pub fn is_active(inspection: &Inspection) -> bool {
     inspection.poller().map_or(inspection.slot_holder().is_some(), |poller| poller.leased)
 }
 
@@ -62,12 +69,49 @@ pub async fn remove_unused(
     slot_forget(admin, slot).await.map(drop)
 }
 
-/// Whether a relay that is not running would send events whose rows are already marked or deleted. A relay marks only what it
-/// has acknowledged, so another program has finished those rows.
-///
-/// This is proven if more events are pending than rows are unmarked. The result is false if the role may not count them,
-/// or if that takes more than a few seconds.
+/// Whether a relay that is not running would send an event whose row is marked. A relay marks only what it has acknowledged, so
+/// another program has sent that row. A missing row proves nothing, because the application may have deleted it.
 pub async fn would_repeat(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<bool, Error> {
+    Ok(within_limits(admin, has_marked_row(admin, target, inspection)).await? == Some(true))
+}
+
+/// Counts the pending events. Returns `None` if the relay is running, or if they cannot be counted within a few seconds.
+pub async fn pending_events(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<Option<Pending>, Error> {
+    if is_active(inspection) || inspection.check(target).is_err() {
+        return Ok(None);
+    }
+    let count = async {
+        count_pending(admin, target, inspection, &source::outboxes(admin, target, target.mapping()).await?)
+            .await
+    };
+    within_limits(admin, count).await
+}
+
+/// Returns `None` if the role may not run `query`, the slot is in use, or a statement takes more than a few seconds.
+async fn within_limits<T>(
+    admin: &Admin,
+    query: impl Future<Output = Result<T, Error>>,
+) -> Result<Option<T>, Error> {
+    match admin.rehearse(WHAT, Box::pin(query)).await {
+        Err(Error::Standby { .. }) => Ok(None),
+        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => Ok(None),
+        Err(error) if error.is_cancelled() || error.is_conflict() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Whether a relay that is not running has pending events whose rows are marked or deleted.
+///
+/// This is proven if more events are pending than rows are unmarked. The result is false if they cannot be counted.
+pub async fn has_finished_rows(
     admin: &Admin,
     target: &RelayTarget,
     inspection: &Inspection,
@@ -84,7 +128,7 @@ pub async fn would_repeat(
     let checkpoint = checkpoint.filter(|_| copies == 0 && !has_captured_copies && inspection.has_same_xids());
     let compare = async {
         let outboxes = source::outboxes(admin, target, target.mapping()).await?;
-        let mut surplus = copies + count_pending(admin, target, inspection, &outboxes).await?;
+        let mut surplus = count_pending(admin, target, inspection, &outboxes).await?.events;
         for outbox in &outboxes {
             let is_unfinished = match marking {
                 // The relay also sends a row that was inserted with a status that is not listed.
@@ -99,52 +143,64 @@ pub async fn would_repeat(
                 full_xid("o.xmin"),
                 checkpoint.unwrap_or(0)
             );
-            surplus -= count(admin, Operation::Relay, &unmarked).await?;
+            surplus -= admin.query(WHAT, Operation::Relay, &unmarked, &[]).await?[0]
+                .get::<_, i64>(0)
+                .cast_unsigned();
         }
         Ok(surplus > 0)
     };
-    match admin.rehearse(WHAT, compare).await {
-        Err(Error::Standby { .. }) => Ok(false),
-        Err(Error::Stop(problem)) if problem.reason == Reason::Rights => Ok(false),
-        Err(error) if error.is_cancelled() || error.is_conflict() => Ok(false),
-        result => result,
-    }
+    Ok(within_limits(admin, compare).await? == Some(true))
 }
 
-/// Returns a lower bound for the number of events of `outboxes` that the relay has not acknowledged.
+/// Counts the events of `outboxes` that the relay has not acknowledged.
 async fn count_pending(
     admin: &Admin,
     target: &RelayTarget,
     inspection: &Inspection,
     outboxes: &[Outbox],
-) -> Result<u64, Error> {
+) -> Result<Pending, Error> {
     let slot = literal(target.slot());
     let tables = format!("array[{}]::bigint[]::oid[]", comma_list(outboxes.iter().map(|outbox| outbox.oid)));
-    if let Some(poller) = inspection.poller() {
+    let (operation, statement) = if let Some(poller) = inspection.poller() {
         let captured = format!(
-            "select count(*) from (
+            "select count(*) as events, count(*) as changes from (
                select from postrider.captured where slot = {slot} and seq >= {} and outbox in (
                  select number from postrider.capture_triggers({slot}) where relation = any ({tables}))
                limit {CHANGES_MAX}) pending",
             poller.confirmed.0
         );
-        return count(admin, Operation::Poll, &captured).await;
-    }
-    // An insert message begins with the letter I and the table's OID. After a crash, the slot is behind the stored position.
-    let decoded = format!(
-        "select count(*) from pg_logical_slot_peek_binary_changes(
-           {slot}, null, {CHANGES_MAX}, 'proto_version', '1', 'publication_names', {}) c
-         where substr(c.data, 1, 5) in (select 'I'::bytea || oidsend(t) from unnest({tables}) t)
-           and (c.lsn < (select {} from postrider.relay r where r.slot = {slot})) is not true",
-        literal(&double_quoted(target.publication())),
-        relay_row::limit(admin)
-    );
-    count(admin, Operation::Replicate, &decoded).await
+        (Operation::Poll, captured)
+    } else {
+        // An insert message begins with the letter I and the table's OID.
+        let decoded = format!(
+            "select count(*) as changes, count(*) filter (where is_pending
+               and substr(data, 1, 5) in (select 'I'::bytea || oidsend(t) from unnest({tables}) t)) as events
+             from ({}) c",
+            decoded_changes(admin, target)
+        );
+        (Operation::Replicate, decoded)
+    };
+    let row = admin.query(WHAT, operation, &statement, &[]).await?.remove(0);
+    let copies = inspection.backfill().map_or(0, |backfill| backfill.rows.saturating_sub(backfill.sent));
+    Ok(Pending {
+        events: copies + row.get::<_, i64>("events").cast_unsigned(),
+        is_exact: row.get::<_, i64>("changes") < CHANGES_MAX.into(),
+    })
 }
 
-async fn count(admin: &Admin, operation: Operation, statement: &str) -> Result<u64, Error> {
-    let rows = admin.query(WHAT, operation, statement, &[]).await?;
-    Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0).cast_unsigned()))
+/// Says how many events are discarded if the relay is removed, as in `3 pending and 0 stored events`.
+pub async fn describe_events(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<String, Error> {
+    let pending = match pending_events(admin, target, inspection).await {
+        Ok(Some(Pending { events, is_exact: true })) => events.to_string(),
+        Ok(Some(Pending { events, .. })) => format!("at least {events}"),
+        Ok(None) | Err(_) => "an unknown number of".to_owned(),
+    };
+    let UnsentEvents { quarantined, waiting, scheduled } = UnsentEvents::count(admin, target.slot()).await?;
+    Ok(format!("{pending} pending and {} stored events", quarantined + waiting + scheduled))
 }
 
 /// The commands that remove the relay and set it up again with a backfill.
@@ -181,13 +237,16 @@ pub async fn check_first_start(
     }
     // Delivery does not need the privileges that these queries need, so their failure must not stop the relay.
     if !matches!(is_unused(admin, target, inspection).await, Ok(true))
-        || !matches!(would_repeat(admin, target, inspection).await, Ok(true))
+        || !matches!(has_finished_rows(admin, target, inspection).await, Ok(true))
         || preflight::inspect(admin, target).await?.backfill().is_some()
     {
         return Ok(());
     }
     let what = format!("the relay {} would repeat events that were sent since it was set up", target.slot());
-    let why = "their rows are already marked or deleted, probably by your own poller; stop that poller, and then let \
-        init send the rows that it has not finished";
+    let why = format!(
+        "their rows are already marked or deleted, probably by your own poller; stop that poller, and then let init send \
+         the rows that it has not finished, which discards the relay's copies of {}",
+        describe_events(admin, target, inspection).await?
+    );
     Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish").into())
 }

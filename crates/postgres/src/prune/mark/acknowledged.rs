@@ -1,0 +1,59 @@
+//! Reads how far a relay has acknowledged its events.
+
+use postrider_relay::{Lsn, Position};
+
+use crate::connect::admin::Admin;
+use crate::error::Error;
+use crate::preflight;
+use crate::sql::target::RelayTarget;
+
+/// The positions that a relay will not send again. Only their rows are marked, so a pending event whose row is marked proves
+/// that another program has sent it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Acknowledged {
+    pub(super) below: Lsn,
+    /// The commit LSN that the rows of a slot's backfill share, and the number of those rows that are done.
+    pub(super) backfill: Option<(Lsn, u64)>,
+}
+
+impl Acknowledged {
+    /// Reads the relay's stored progress.
+    pub(super) async fn read(admin: &Admin, target: &RelayTarget) -> Result<Self, Error> {
+        let inspection = preflight::inspect(admin, target).await?;
+        if let Some(poller) = inspection.poller() {
+            return Ok(Self { below: poller.confirmed, backfill: None });
+        }
+        let lsn = inspection.record.as_ref().and_then(|record| record.existing_lsn);
+        let backfill = lsn.zip(
+            inspection
+                .backfill()
+                .map(|backfill| if backfill.is_all() { u32::MAX.into() } else { backfill.sent }),
+        );
+        Ok(Self { below: inspection.slot_position().unwrap_or_default(), backfill })
+    }
+
+    /// Whether the event at `position` is acknowledged.
+    pub(super) fn contains(self, position: Position) -> bool {
+        match self.backfill {
+            Some((lsn, done)) if lsn == position.commit_lsn => u64::from(position.index) < done,
+            _ => position.commit_lsn < self.below,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rows_of_a_backfill_are_acknowledged_by_their_number() {
+        let acknowledged = Acknowledged { below: Lsn(100), backfill: Some((Lsn(99), 200)) };
+        for (lsn, index, expected) in [(99, 199, true), (99, 200, false), (98, 500, true), (100, 0, false)] {
+            assert_eq!(
+                acknowledged.contains(Position { commit_lsn: Lsn(lsn), index }),
+                expected,
+                "{lsn} {index}"
+            );
+        }
+    }
+}

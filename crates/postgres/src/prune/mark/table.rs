@@ -1,0 +1,215 @@
+//! Writes the marks of one table, so that a row that fails holds up no other.
+
+use std::collections::BTreeMap;
+
+use postrider_relay::RowFilter;
+use tokio_postgres::Row;
+
+use crate::connect::admin::Admin;
+use crate::connect::client::text_parameters;
+use crate::connect::sqlstate::Operation;
+use crate::error::Error;
+use crate::preflight::untrusted_code::Access;
+use crate::prune::retry::STATEMENT_LIMIT;
+use crate::source::backfill::mark::Mark;
+use crate::source::backfill::outbox_table::Outbox;
+use crate::source::backfill::table_key::TableKey;
+use crate::sql::quote::quoted;
+use crate::sql::target::{Marking, RelayTarget};
+use crate::{preflight, source};
+
+/// The location of a row's version: its table or partition, and its ctid.
+pub(super) type Place = (u32, String);
+
+/// The place of a row that was selected with [`Table::select_list`].
+pub(super) fn place(row: &Row) -> Place {
+    (row.get("tableoid"), row.get("ctid"))
+}
+
+/// An outbox table whose rows are marked, with the connection and the settings for that.
+pub(super) struct Table<'a> {
+    pub(super) admin: &'a Admin,
+    pub(super) target: &'a RelayTarget,
+    pub(super) outbox: Outbox,
+    pub(super) mark: Mark,
+    pub(super) key: Option<TableKey>,
+    /// The name of the operation in error messages.
+    pub(super) what: &'static str,
+    marking: &'a Marking,
+    filter: Option<&'a RowFilter>,
+    /// The table with only the columns that the filter reads.
+    filter_inputs: Outbox,
+}
+
+/// The result of [`Table::write`].
+#[derive(Default)]
+pub(super) struct Written {
+    pub(super) rows: u64,
+    pub(super) errors: BTreeMap<Place, String>,
+}
+
+impl<'a> Table<'a> {
+    /// Describes the target's tables that exist. There are none if marking is off.
+    pub(super) async fn all(
+        admin: &'a Admin,
+        target: &'a RelayTarget,
+        filter: Option<&'a RowFilter>,
+    ) -> Result<Vec<Self>, Error> {
+        let (Some(marking), mut tables) = (target.marking(), Vec::new()) else { return Ok(Vec::new()) };
+        for outbox in source::outboxes(admin, target, target.mapping()).await? {
+            let mark = Mark::find(&outbox, marking)?.with_further(&outbox, target.further_marks())?;
+            let key = TableKey::find(admin, target, &outbox).await?;
+            let mut filter_inputs = outbox.clone();
+            filter_inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
+            tables.push(Self {
+                admin,
+                target,
+                outbox,
+                mark,
+                key,
+                what: action(marking),
+                marking,
+                filter,
+                filter_inputs,
+            });
+        }
+        Ok(tables)
+    }
+
+    pub(super) fn unique_key(&self) -> Option<&TableKey> {
+        self.key.as_ref().filter(|key| key.is_unique)
+    }
+
+    /// The columns of the row `o` that [`Self::is_selected`] and [`Self::write`] need.
+    pub(super) fn select_list(&self) -> String {
+        format!(
+            "o.tableoid, o.ctid::text, o.xmin::text, {} as inputs",
+            self.filter_inputs.bytes(self.admin.0.encoding)
+        )
+    }
+
+    /// Whether a row matches `outbox.only` now.
+    pub(super) fn is_selected(&self, row: &Row) -> bool {
+        let types: Vec<_> =
+            self.filter_inputs.columns.iter().map(|column| (&*column.name, column.type_id)).collect();
+        self.filter.is_none_or(|filter| filter.matches(&types, &row.get::<_, Vec<_>>("inputs")))
+    }
+
+    /// Runs a statement on the table. If a privilege is missing, the error has the grants.
+    pub(super) async fn query(&self, statement: &str, parameters: &[&str]) -> Result<Vec<Row>, Error> {
+        source::create_helper_functions(self.admin, self.what, statement).await?;
+        let parameters = text_parameters(parameters);
+        let rows = self
+            .admin
+            .query_within(self.what, Operation::Relay, STATEMENT_LIMIT, statement, &parameters)
+            .await;
+        let (table, role) = (&self.outbox.name, quoted(&self.admin.0.server.user));
+        // Locking a row needs UPDATE.
+        let privileges =
+            if *self.marking == Marking::Delete { "select, update, delete" } else { "select, update" };
+        rows.map_err(|error| {
+            error.if_denied_on(&[&table.schema, &table.table], |problem| {
+                problem.why = format!("role {role} must be able to read and change the outbox");
+                problem.cure = vec![
+                    format!("grant usage on schema {} to {role}", quoted(&table.schema)),
+                    format!("grant {privileges} on {table} to {role}"),
+                ];
+            })
+        })
+    }
+
+    /// Passes each result of `query` that matches `outbox.only` to `visit`, without holding them all in memory.
+    pub(super) async fn for_each_selected(
+        &self,
+        query: &str,
+        mut visit: impl FnMut(Row),
+    ) -> Result<(), Error> {
+        source::create_helper_functions(self.admin, self.what, query).await?;
+        let rows = self.admin.0.client.for_each_row(query, |row| {
+            if self.is_selected(&row) {
+                visit(row);
+            }
+        });
+        self.admin.with_timeout(self.what, Operation::Relay, STATEMENT_LIMIT, rows).await
+    }
+
+    /// Fails if no row could be marked, for example because a privilege is missing. This fires no trigger.
+    pub(super) async fn check(&self) -> Result<(), Error> {
+        self.require_trusted_code().await?;
+        self.query(&format!("explain {}", mark_statement(&self.outbox, &self.mark)), &["0", "", ""])
+            .await
+            .map(drop)
+    }
+
+    pub(super) async fn require_trusted_code(&self) -> Result<(), Error> {
+        preflight::require_trusted_code(self.admin, &self.outbox.name, Access::of(self.marking)).await
+    }
+
+    /// Marks these rows, unless they are locked or have changed since they were selected.
+    pub(super) async fn write(&self, rows: &[&Row]) -> Result<Written, Error> {
+        let mut by_partition = BTreeMap::<u32, Vec<&Row>>::new();
+        for row in rows {
+            by_partition.entry(row.get("tableoid")).or_default().push(row);
+        }
+        let (statement, mut written) = (&mark_statement(&self.outbox, &self.mark), Written::default());
+        for (partition, rows) in by_partition {
+            self.require_trusted_code().await?;
+            let (changed, failed) = isolate_failures(&rows, |rows| async move {
+                let list = |name: &str| rows.iter().map(|row| row.get(name)).collect::<Vec<&str>>().join(" ");
+                self.query(statement, &[&partition.to_string(), &list("ctid"), &list("xmin")]).await
+            })
+            .await?;
+            written.rows += count_marks(&changed);
+            written.errors.extend(failed.into_iter().map(|(row, error)| (place(row), error)));
+        }
+        Ok(written)
+    }
+}
+
+/// Calls `run` for all items, and after an error for each half of them. Returns the results, and the items that fail on their
+/// own. An error that also occurs without any item is not caused by one, and fails the whole call.
+pub(super) async fn isolate_failures<'a, T, R, F>(
+    items: &'a [T],
+    run: impl Fn(&'a [T]) -> F,
+) -> Result<(Vec<R>, Vec<(&'a T, String)>), Error>
+where
+    F: Future<Output = Result<Vec<R>, Error>>,
+{
+    let (mut parts, mut results, mut failed) = (vec![items], Vec::new(), Vec::new());
+    while let Some(part) = parts.pop() {
+        match run(part).await {
+            Ok(more) => results.extend(more),
+            Err(error) => {
+                run(&[]).await?;
+                if part.len() > 1 {
+                    parts.extend(part.chunks(part.len().div_ceil(2)));
+                } else {
+                    failed.extend(part.first().map(|item| (item, error.to_string())));
+                }
+            }
+        }
+    }
+    Ok((results, failed))
+}
+
+/// The name of the operation in error messages.
+pub(crate) fn action(marking: &Marking) -> &'static str {
+    if *marking == Marking::Delete { "delete the published rows" } else { "fill outbox.published_at" }
+}
+
+/// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids, and $3 their
+/// transaction ids, because a newer row may have reused a ctid. Pass the statement's result to [`count_marks`].
+pub(crate) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
+    let (table, lock) = (outbox.from(), mark.lock());
+    let condition = format!(
+        "o.tableoid = $1::oid and o.ctid = any (array(
+           select o.ctid from {table} o where o.tableoid = $1::oid and o.ctid = any (string_to_array($2, ' ')::tid[])
+             and o.xmin::text in (select unnest(string_to_array($3, ' '))) {lock}))"
+    );
+    mark.statement(table, &condition)
+}
+
+/// Counts the changed rows that are now marked.
+pub(crate) fn count_marks(changed: &[Row]) -> u64 {
+    changed.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
+}

@@ -1,0 +1,65 @@
+//! Repeats `init --existing publish` for a relay that marks rows and has finished its backfill.
+
+use std::process::ExitCode;
+
+use postrider_postgres::internal::prune::mark::{LeftOut, Purpose};
+use postrider_postgres::internal::setup::own_poller;
+use postrider_postgres::internal::{preflight, setup, source};
+use postrider_postgres::{Admin, Backfill, BackfillProgress, Inspection, Recovery, RelayTarget, SlotRepair};
+use postrider_relay::RowFilter;
+
+use crate::cli::Init;
+use crate::commands::backfill;
+use crate::config::{Config, build};
+use crate::output::{notice, print, report};
+
+/// Whether the relay has had a backfill, and has sent all of it.
+pub(super) fn has_finished_backfill(inspection: &Inspection) -> bool {
+    let end = inspection.record.as_ref().and_then(|record| record.existing_lsn);
+    inspection.backfill().is_some_and(BackfillProgress::is_all)
+        && inspection.poller().is_none_or(|poller| Some(poller.confirmed) >= end)
+}
+
+/// Sends the rows that earlier settings have left out. A container may run the command at every start, so it only reports
+/// the rows that it cannot send.
+pub(super) async fn publish(
+    config: &Config,
+    init: &Init,
+    admin: &Admin,
+    target: &RelayTarget,
+) -> anyhow::Result<ExitCode> {
+    source::finish_backfill(admin, target).await?;
+    let filter = RowFilter::new(build::mapping(config));
+    let found =
+        LeftOut::find(admin, target, filter.as_ref(), Purpose::Decision).await.unwrap_or_else(|error| {
+            notice(&format!("the outbox was not searched for rows that were left out: {error}"));
+            Vec::new()
+        });
+    let inspection = preflight::inspect(admin, target).await?;
+    let Some(rows) =
+        found.first().filter(|rows| rows.can_be_backfilled && !own_poller::is_active(&inspection))
+    else {
+        for rows in &found {
+            notice(&rows.problem().to_string());
+        }
+        report::add("sent", 0);
+        report::add("quarantined", 0);
+        print("existing rows: 0 sent, because the backfill was finished earlier\n")?;
+        return Ok(ExitCode::SUCCESS);
+    };
+    // The backfill copies every unmarked row, so it would repeat the slot's events. Polling recognizes such copies.
+    let pending = own_poller::pending_events(admin, target, &inspection).await?;
+    if inspection.poller().is_none()
+        && pending.is_none_or(|pending| pending.events > 0)
+        && backfill::drain_slot(config, admin, target).await? != ExitCode::SUCCESS
+    {
+        return Ok(ExitCode::FAILURE);
+    }
+    let backfill = Backfill { columns: config.outbox.columns(), delivered: None };
+    let recovery = Recovery { problem: rows.problem(), slot: SlotRepair::None, backfill };
+    source::lock_recovery(admin, target.slot()).await?;
+    setup::repair(admin, target, &recovery, init.creation.options(), &mut |_| {}).await?;
+    source::unlock_recovery(admin, target.slot()).await?;
+    notice("later events of the same aggregates may already have been delivered");
+    backfill::send_existing(config, admin, target).await
+}
