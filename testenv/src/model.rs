@@ -1,12 +1,13 @@
 //! The model test: runs sequences of commands and failures against the real binary, and compares the result of each
 //! step with a reference model.
 //!
-//! The model checks three rules:
+//! The model checks four rules:
 //!
 //! 1. An event that was discarded, erased or cancelled is not published by a restart, a recovery or a restore, and one
 //!    that is stored is not stored again.
 //! 2. A command affects exactly what it selected, and its exit code and counts are true.
 //! 3. A blocked aggregate or route delays only itself.
+//! 4. A row is marked or deleted as published if, and only if, its event was delivered or given up.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

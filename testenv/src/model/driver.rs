@@ -6,6 +6,7 @@
 mod commands;
 mod compare;
 mod database;
+mod own_table;
 mod queues;
 mod races;
 mod rollout;
@@ -20,9 +21,9 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use self::compare::keep_possible;
-use self::database::{ADMIN, OPERATOR, OWN_SETTINGS, OWN_TABLE, Outbox, RELAY, WRITER};
+use self::database::{ADMIN, OPERATOR, Outbox, RELAY, WRITER};
 use self::queues::Queues;
-use super::reference::{EventId, Message, Model, Wait};
+use super::reference::{EventId, Message, Model, Settings, Wait};
 use super::step::{
     Aggregate, DatabaseAction, Feature, Label, QueueAction, RelayAction, RelayName, Route, RowAction, Scope,
     Setup, Shape, Step, Table,
@@ -144,7 +145,7 @@ impl<'a> Driver<'a> {
         };
         match driver.setup.table {
             Table::Standard => {}
-            Table::Own => driver.admin.batch_execute(OWN_TABLE).await?,
+            Table::Own => driver.admin.batch_execute(&own_table::create(&driver.setup)).await?,
             Table::Partitioned => {
                 let script =
                     driver.program(RelayName::First, ADMIN).expect(&["sql", "outbox_partitioned"]).await?;
@@ -153,6 +154,14 @@ impl<'a> Driver<'a> {
         }
         if driver.setup.has(Feature::OldRow) {
             driver.insert_old_row().await?;
+            if model.settings.mark == Some(Feature::MarkStatus) {
+                driver.admin.batch_execute("update public.events set status = 'failed'").await?;
+                let source = driver.setup.source.to_string();
+                driver
+                    .program(RelayName::First, ADMIN)
+                    .expect(&["init", "--existing", "publish", "--source", &source])
+                    .await?;
+            }
         }
         for &name in driver.setup.relays() {
             driver.init(name).await?;
@@ -353,6 +362,11 @@ impl<'a> Driver<'a> {
             DatabaseAction::AddTable | DatabaseAction::RenameTable | DatabaseAction::RemoveTable => {
                 Box::pin(self.change_tables(action, model)).await?;
             }
+            DatabaseAction::ToggleFilter
+            | DatabaseAction::StartMarking
+            | DatabaseAction::ToggleFilterAndMark => {
+                Box::pin(self.change_settings(model)).await?;
+            }
             DatabaseAction::Restore => {
                 for &name in self.setup.relays() {
                     self.kill(name).await?;
@@ -364,7 +378,7 @@ impl<'a> Driver<'a> {
                     self.init(name).await?;
                 }
                 if self.setup.table == Table::Own {
-                    self.admin.batch_execute(OWN_TABLE.split_once(';').unwrap_or_default().1).await?;
+                    self.admin.batch_execute(&own_table::grants(&self.setup)).await?;
                 }
                 self.grant_second_table().await?;
                 for &name in self.setup.relays() {
@@ -492,6 +506,7 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
         Scope::Event => ("event", "event"),
         Scope::Halt => ("halt", "key"),
         Scope::Accept => ("key", "accept"),
+        Scope::Drop => ("key", "drop"),
     };
     let retry_max_ms = RETRY_MAX.as_millis().to_string();
     let mut settings = vec![
@@ -515,7 +530,7 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
         ("limits.drain_timeout_ms", "1000"),
     ];
     if setup.table == Table::Own {
-        settings.extend(OWN_SETTINGS);
+        settings.extend(own_table::mapping(setup));
     }
     if setup.has(Feature::Unordered) {
         settings.push(("outbox.ordered", "false"));
@@ -525,8 +540,6 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
     if setup.has(Feature::AutoRetry) {
         settings.push(("quarantine.auto_retry", "true"));
     }
-    if setup.has(Feature::Filter) {
-        settings.push(("outbox.only", "live=true"));
-    }
+    let program = own_table::with_settings(program, Settings::at_start(setup), name);
     settings.into_iter().fold(program, |program, (key, value)| program.set(key, value))
 }

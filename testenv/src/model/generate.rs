@@ -92,21 +92,43 @@ fn setups() -> impl Strategy<Value = Setup> {
         Scope::Event,
         Scope::Halt,
         Scope::Accept,
+        Scope::Drop,
     ];
     let sources = select(vec![Source::Wal, Source::Wal, Source::Polling]);
     let draws = proptest::collection::vec(0..10, Feature::ALL.len());
-    (sources, select(Table::ALL), select(scopes.to_vec()), draws).prop_map(|(source, table, scope, draws)| {
-        let setup = Setup { source, table, scope, features: Vec::new() };
+    let tables = select(vec![Table::Standard, Table::Partitioned, Table::Own, Table::Own]);
+    (sources, tables, select(scopes.to_vec()), draws).prop_map(|(source, table, scope, draws)| {
+        let mut setup = Setup { source, table, scope, features: Vec::new() };
         let tenths = |feature| match feature {
-            Feature::Spilling | Feature::Filter | Feature::AutoRetry => 5,
-            Feature::TwoRelays | Feature::OldRow | Feature::Standby => 3,
-            Feature::Unordered => 2,
+            Feature::Spilling
+            | Feature::Filter
+            | Feature::AutoRetry
+            | Feature::MarkStatus
+            | Feature::NoKey => 5,
+            Feature::TwoRelays
+            | Feature::OldRow
+            | Feature::Standby
+            | Feature::NoTime
+            | Feature::SerialKey => 3,
+            Feature::Unordered
+            | Feature::MarkTime
+            | Feature::MarkFlag
+            | Feature::LateMarks
+            | Feature::ZonelessTime
+            | Feature::EpochTime
+            | Feature::CompositeKey => 2,
+            Feature::MarkByDeleting => 6,
         };
-        let chosen = Feature::ALL
-            .iter()
-            .zip(draws)
-            .filter(|&(&feature, draw)| setup.allows(feature) && draw < tenths(feature));
-        Setup { features: chosen.map(|(&feature, _)| feature).collect(), ..setup }
+        for (&feature, draw) in Feature::ALL.iter().zip(draws) {
+            let is_decided = |group: &&[Feature]| group.contains(&feature) && setup.one_of(group).is_some();
+            if draw < tenths(feature)
+                && setup.allows(feature)
+                && !Feature::ALTERNATIVES.iter().any(is_decided)
+            {
+                setup.features.push(feature);
+            }
+        }
+        setup
     })
 }
 
@@ -164,7 +186,12 @@ fn weight(model: &Model, step: Step, outcomes: &[Model]) -> u32 {
         Step::Relay(RelayAction::Forget | RelayAction::Dismiss, _) => 50,
         Step::During(..)
         | Step::Queue(..)
-        | Step::Database(DatabaseAction::FallDue)
+        | Step::Database(
+            DatabaseAction::FallDue
+            | DatabaseAction::ToggleFilter
+            | DatabaseAction::StartMarking
+            | DatabaseAction::ToggleFilterAndMark,
+        )
         | Step::Relay(RelayAction::LoseSlot, _) => 40,
         Step::Replay(..) | Step::Erase(_) | Step::Database(_) => 15,
         Step::Row(..) | Step::CancelTimer(..) | Step::Relay(..) => 20,

@@ -7,6 +7,7 @@ mod application;
 mod auto_retry;
 mod choices;
 mod commands;
+mod marks;
 mod operations;
 mod races;
 mod refusal;
@@ -24,6 +25,7 @@ use super::step::{
     Route, RowAction, Scope, Setup, Shape, Step, Table,
 };
 
+pub(super) use marks::{Mark, Settings};
 pub(super) use refusal::Refusal;
 pub(super) use relay::{Item, Message, Process, Relay};
 pub(super) use unread::Unread;
@@ -51,7 +53,12 @@ pub(super) struct Event {
     route: Route,
     pub(super) has_row: bool,
     is_malformed: bool,
+    /// The row has the value that `outbox.only` selects.
+    is_live: bool,
     is_filtered: bool,
+    pub(super) mark: Mark,
+    /// The relay may have no evidence about the event, so its row may stay unmarked.
+    may_stay_unmarked: bool,
     is_due: bool,
     /// The last event that was written before it fell due.
     due_after: Option<EventId>,
@@ -119,6 +126,7 @@ pub(super) struct Model {
     pub(super) setup: Setup,
     pub(super) events: Events,
     relays: Vec<Relay>,
+    pub(super) settings: Settings,
     /// The database has been restored into another cluster.
     was_restored: bool,
     /// The outbox has a second table, which receives only unrelated events.
@@ -136,6 +144,7 @@ impl Model {
     pub(super) fn new(setup: Setup) -> Self {
         let relays = setup.relays().iter().map(|_| Relay::new()).collect();
         let mut model = Self {
+            settings: Settings::at_start(&setup),
             setup,
             events: Events::new(),
             relays,
@@ -172,6 +181,7 @@ impl Model {
     /// Returns each model that may be the result of `step`. The step is refused if one of its outcomes is.
     pub(super) fn outcomes(&self, step: Step) -> Accepted<Vec<Self>> {
         self.check(step)?;
+        self.check_marks(step)?;
         let (mut outcomes, mut choices) = (Vec::new(), Choices::default());
         for _ in 0..OUTCOMES_MAX {
             let mut outcome = self.apply(step, choices)?;
@@ -226,6 +236,7 @@ impl Model {
             }
         }
         next.settle()?;
+        next.settle_marks(step)?;
         Ok(next)
     }
 
@@ -278,6 +289,7 @@ impl Model {
         if item.state == State::Skipped && event.is_cancelled {
             states.push("cancelled");
         }
+        states.extend(self.found_by_marks(item));
         // Nothing records whether a late cancellation has stopped the event or only its duplicate.
         if event.is_cancelled_late && !item.state.is_stored() && item.state != State::Discarded {
             states.push("unknown");

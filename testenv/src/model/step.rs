@@ -59,6 +59,7 @@ words! {
         Event = "scope-event",
         Halt = "scope-halt",
         Accept = "accept-unrouted",
+        Drop = "drop-unrouted",
     }
 }
 
@@ -79,7 +80,33 @@ words! {
         AutoRetry = "auto-retry",
         /// Whenever a relay runs, a standby relay runs beside it.
         Standby = "standby",
+        /// The first relay sets a timestamp. This and the following features need [`Table::Own`].
+        MarkTime = "mark-time",
+        MarkFlag = "mark-flag",
+        /// It sets a status. The row of [`Feature::OldRow`] then has the status `failed`, and a backfill leaves it out.
+        MarkStatus = "mark-status",
+        MarkByDeleting = "mark-by-deleting",
+        /// Marking is off until the step `start-marking`.
+        LateMarks = "late-marks",
+        /// The event time is a `timestamp` instead of a `timestamptz`.
+        ZonelessTime = "zoneless-time",
+        EpochTime = "epoch-time",
+        NoTime = "no-time",
+        /// The primary key has a tenant besides the id.
+        CompositeKey = "composite-key",
+        /// The primary key is a number that is not the id.
+        SerialKey = "serial-key",
+        NoKey = "no-key",
     }
+}
+
+impl Feature {
+    pub(super) const MARKS: &[Self] =
+        &[Self::MarkTime, Self::MarkFlag, Self::MarkStatus, Self::MarkByDeleting];
+    pub(super) const TIMES: &[Self] = &[Self::ZonelessTime, Self::EpochTime, Self::NoTime];
+    pub(super) const KEYS: &[Self] = &[Self::CompositeKey, Self::SerialKey, Self::NoKey];
+    /// A setup has at most one feature of each of these groups.
+    pub(super) const ALTERNATIVES: [&[Self]; 3] = [Self::MARKS, Self::TIMES, Self::KEYS];
 }
 
 words! {
@@ -152,6 +179,12 @@ words! {
         RenameTable = "rename-table",
         /// The same for a configuration without that table, which is then dropped.
         RemoveTable = "remove-table",
+        /// Restarts the relays without `outbox.only`, or with it again.
+        ToggleFilter = "toggle-filter",
+        /// Restarts the relays with the settings that [`Feature::LateMarks`] has left out.
+        StartMarking = "start-marking",
+        /// Both of these in one deployment.
+        ToggleFilterAndMark = "toggle-filter-and-mark",
     }
 }
 
@@ -388,10 +421,35 @@ impl Setup {
         &RelayName::ALL[..=usize::from(self.has(Feature::TwoRelays))]
     }
 
-    /// Whether the feature can be combined with this table and scope.
+    /// How the first relay marks rows, if it does.
+    pub(super) fn mark(&self) -> Option<Feature> {
+        self.one_of(Feature::MARKS)
+    }
+
+    pub(super) fn one_of(&self, group: &[Feature]) -> Option<Feature> {
+        group.iter().copied().find(|&feature| self.has(feature))
+    }
+
+    pub(super) fn gives_up_unrouted(&self) -> bool {
+        matches!(self.scope, Scope::Accept | Scope::Drop)
+    }
+
+    /// Whether the feature can be combined with the rest of this setup.
     pub(super) fn allows(&self, feature: Feature) -> bool {
         match feature {
-            Feature::Filter => self.table == Table::Own,
+            Feature::Filter
+            | Feature::MarkTime
+            | Feature::MarkFlag
+            | Feature::MarkStatus
+            | Feature::MarkByDeleting
+            | Feature::ZonelessTime
+            | Feature::EpochTime
+            | Feature::NoTime
+            | Feature::CompositeKey
+            | Feature::SerialKey => self.table == Table::Own,
+            Feature::LateMarks => self.mark().is_some(),
+            // Without a key, the manual requires that a filtered column does not change.
+            Feature::NoKey => self.table == Table::Own && !self.has(Feature::Filter),
             Feature::OldRow => self.table != Table::Standard,
             Feature::Spilling => self.scope != Scope::Halt,
             // Under the other scopes, a route that fails quarantines nothing.

@@ -162,6 +162,9 @@ impl Driver<'_> {
         if let Some(difference) = self.compare_table(name, relay, events).await? {
             return Ok(Some(difference));
         }
+        if let Some(difference) = self.compare_marks(model).await? {
+            return Ok(Some(difference));
+        }
         self.compare_commands(name, model, events, printed).await
     }
 

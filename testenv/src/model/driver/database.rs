@@ -20,26 +20,6 @@ pub(super) const RELAY: &str = "postrider_relay";
 pub(super) const OPERATOR: &str = "postrider_operator";
 pub(super) const WRITER: &str = "postrider_writer";
 
-pub(super) const OWN_TABLE: &str = "
-create table public.events (
-    event_id text primary key, customer text, kind text, body jsonb, extra jsonb, event_version integer default 1,
-    live boolean, due timestamptz, created timestamptz default now(), number bigint generated always as identity);
-grant select on public.events to postrider_relay;
-grant select, delete on public.events to postrider_operator;
-grant select, insert, delete on public.events to postrider_writer";
-
-/// The mapping of [`OWN_TABLE`].
-pub(super) const OWN_SETTINGS: [(&str, &str); 8] = [
-    ("outbox.table", "public.events"),
-    ("outbox.id", "event_id"),
-    ("outbox.event_type", "kind"),
-    ("outbox.payload", "body"),
-    ("outbox.headers", "extra"),
-    ("outbox.due", "due"),
-    ("outbox.occurred_at", "created"),
-    ("outbox.defaults", "aggregate_type=order"),
-];
-
 /// The cluster that has the database, and a spare one once a restore has needed it.
 #[derive(Debug)]
 pub(in crate::model) struct Clusters {
@@ -183,9 +163,13 @@ impl Outbox {
         format!("delete from {} where {} in ('{}')", self.table, self.id, ids.join("', '"))
     }
 
-    /// Removes a malformed header, and makes a filtered row match `outbox.only`.
+    /// Removes a malformed header, and makes a filtered row match `outbox.only` and a failed one unsent.
     pub(super) fn correct(self, ids: &[String]) -> String {
-        let set = if self.is_own { "extra = null, live = true" } else { "headers = null" };
+        let set = if self.is_own {
+            "extra = null, live = true, status = replace(status, 'failed', 'new')"
+        } else {
+            "headers = null"
+        };
         format!("update {} set {set} where {} in ('{}')", self.table, self.id, ids.join("', '"))
     }
 }

@@ -5,8 +5,8 @@
 
 use anyhow::{Context as _, Result};
 
-use super::Driver;
 use super::database::{self, OPERATOR, RELAY};
+use super::{Driver, own_table};
 use crate::Source;
 use crate::model::reference::Model;
 use crate::model::step::{DatabaseAction, RelayAction};
@@ -58,8 +58,10 @@ impl Driver<'_> {
 
     pub(super) async fn grant_second_table(&self) -> Result<()> {
         let Some(table) = self.second_table else { return Ok(()) };
-        let grants =
-            format!("grant select on {table} to {RELAY}; grant select, delete on {table} to {OPERATOR}");
+        let privileges = own_table::relay_privileges(&self.setup);
+        let grants = format!(
+            "grant {privileges} on {table} to {RELAY}; grant select, delete on {table} to {OPERATOR}"
+        );
         Ok(self.admin.batch_execute(&grants).await?)
     }
 

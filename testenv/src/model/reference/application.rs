@@ -1,7 +1,7 @@
 //! What the application's statements do to the events.
 
 use super::refusal::{Accepted, Refusal, possible};
-use super::{Event, EventId, Model};
+use super::{Event, EventId, Mark, Model};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Aggregate, Label, MANY, Route, RowAction, Shape};
 
@@ -24,7 +24,10 @@ impl Model {
             route,
             has_row: true,
             is_malformed: shape == Shape::Malformed,
-            is_filtered: shape == Shape::Filtered,
+            is_live: shape != Shape::Filtered,
+            is_filtered: shape == Shape::Filtered && self.settings.filters,
+            mark: Mark::Forbidden,
+            may_stay_unmarked: false,
             is_due: false,
             due_after: None,
             is_cancelled: false,
@@ -45,7 +48,9 @@ impl Model {
         }
         for event in self.events.values_mut().filter(|event| event.id.0 == label) {
             match action {
-                RowAction::Update => (event.is_malformed, event.is_filtered) = (false, false),
+                RowAction::Update => {
+                    (event.is_malformed, event.is_filtered, event.is_live) = (false, false, true);
+                }
                 RowAction::Delete => event.has_row = false,
                 RowAction::Cancel => {}
             }

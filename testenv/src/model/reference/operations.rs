@@ -45,6 +45,11 @@ impl Model {
                     self.change_relay(RelayAction::Start, name)?;
                 }
             }
+            DatabaseAction::ToggleFilter
+            | DatabaseAction::StartMarking
+            | DatabaseAction::ToggleFilterAndMark => {
+                self.change_settings(action)?;
+            }
             DatabaseAction::Restore => {
                 self.was_restored = true;
                 for &name in self.setup.relays() {
@@ -143,6 +148,7 @@ impl Model {
 
     /// Sends the missed events from their rows. Any other row may be read again too.
     fn recover(&mut self, name: RelayName) -> Accepted {
+        self.check_recovery_with_marks(name)?;
         let relay = &mut self.relays[name as usize];
         for item in relay.items.iter_mut().filter(|item| !item.is_replay) {
             let event = &self.events[&item.event];

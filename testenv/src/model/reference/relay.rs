@@ -380,7 +380,7 @@ impl Relay {
                 }
                 return;
             }
-            Answer::Return if item.is_replay && !is_retry || setup.scope == Scope::Accept => {
+            Answer::Return if item.is_replay && !is_retry || setup.gives_up_unrouted() => {
                 (item.state, self.has_dropped) = (State::Dropped, true);
                 return;
             }

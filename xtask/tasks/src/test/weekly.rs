@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 
 const WEEKLY: &[&str] = &[
     // These tests run the simulation with more seeds, and the model with more sequences. CI runs a few hundred seeds, one
-    // generated sequence, and the recorded sequences whose file names contain "decide", "erase" or "timer".
+    // generated sequence, and the recorded sequences whose file names contain "decide", "erase", "mark-" or "timer".
     "relay/simulation extended::many_seeds",
     "postrider/real model::extended::more_",
     // These entries repeat fault tests on the current server versions or with polling. CI runs the same tests on the default

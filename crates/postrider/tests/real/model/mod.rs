@@ -14,7 +14,7 @@ mod extended {
     }
 
     /// The words in the file names of the sequences that CI runs. The weekly workflow runs the others.
-    const IN_CI: [&str; 3] = ["decide", "erase", "timer"];
+    const IN_CI: [&str; 4] = ["decide", "erase", "mark-", "timer"];
 
     async fn run_generated(count: usize) -> Result<()> {
         let (mut runner, mut generator) = (runner().await?, Generator::new(1, &[]));

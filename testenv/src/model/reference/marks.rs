@@ -1,0 +1,176 @@
+//! Which rows the first relay marks or deletes as published.
+
+use std::collections::BTreeSet;
+
+use super::refusal::{Accepted, determined, possible};
+use super::relay::Destination;
+use super::{Event, Item, Model, Process, Relay};
+use crate::model::lifecycle::State;
+use crate::model::step::{DatabaseAction, Feature, RelayAction, RelayName, Selector, Setup, Shape, Step};
+use crate::source::Source;
+
+/// Whether a row has its mark. The value only ever rises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::model) enum Mark {
+    Forbidden,
+    /// The event may be finished, but the relay need not know that yet, or may have to wait for another event or relay.
+    Allowed,
+    Required,
+}
+
+/// The settings that steps change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::model) struct Settings {
+    pub(in crate::model) filters: bool,
+    pub(in crate::model) mark: Option<Feature>,
+}
+
+impl Settings {
+    pub(in crate::model) fn at_start(setup: &Setup) -> Self {
+        Self {
+            filters: setup.has(Feature::Filter),
+            mark: setup.mark().filter(|_| !setup.has(Feature::LateMarks)),
+        }
+    }
+
+    pub(in crate::model) fn deletes(self) -> bool {
+        self.mark == Some(Feature::MarkByDeleting)
+    }
+}
+
+impl Model {
+    pub(super) fn change_settings(&mut self, action: DatabaseAction) -> Accepted {
+        possible(self.relays.iter().all(Relay::is_caught_up))?;
+        if action != DatabaseAction::StartMarking {
+            possible(self.setup.has(Feature::Filter))?;
+            self.settings.filters = !self.settings.filters;
+            for event in self.events.values_mut() {
+                event.is_filtered = self.settings.filters && !event.is_live;
+            }
+            // `find` cannot tell which filter applied to an older row.
+            self.may_have_changed_rows = true;
+        }
+        if action != DatabaseAction::ToggleFilter {
+            possible(self.settings.mark != self.setup.mark())?;
+            self.settings.mark = self.setup.mark();
+            // The rows of earlier deliveries are marked only if the relay has never left out a row.
+            let may_have_left_out = self.setup.has(Feature::Filter) || self.setup.has(Feature::OldRow);
+            for event in self.events.values_mut().filter(|event| event.mark != Mark::Forbidden) {
+                event.may_stay_unmarked |= may_have_left_out;
+            }
+        }
+        for &name in self.setup.relays() {
+            self.change_relay(RelayAction::Stop, name)?;
+            self.change_relay(RelayAction::Start, name)?;
+        }
+        Ok(())
+    }
+
+    /// Refuses the steps that need an event time or a key which the table lacks, or whose result depends on the moment of a mark.
+    pub(super) fn check_marks(&self, step: Step) -> Accepted {
+        let has_time = !self.setup.has(Feature::NoTime);
+        match step {
+            Step::Database(DatabaseAction::Prune) => {
+                possible(has_time)?;
+                determined(!self.has_open_mark(), "pruning a row that may be marked at the same time")
+            }
+            Step::Replay(_, _, selector) if !has_time => {
+                possible(!matches!(selector, Selector::AnyAge | Selector::Old))?;
+                determined(
+                    !self.events.values().any(Event::is_timed),
+                    "replaying a timer without an event time",
+                )
+            }
+            Step::During(..) => {
+                determined(!self.settings.deletes(), "a race beside the deletion of published rows")
+            }
+            // `init` fails if it drops all rows.
+            Step::Relay(RelayAction::Forget, RelayName::First) if self.settings.mark.is_some() => {
+                possible(!self.setup.gives_up_unrouted() || self.relays[0].unbound.is_empty())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_recovery_with_marks(&self, name: RelayName) -> Accepted {
+        for item in self.relay(name).items.iter().filter(|item| item.state == State::Missed) {
+            let event = &self.events[&item.event];
+            let may_be_marked =
+                name == RelayName::First && self.settings.mark.is_some() && event.mark != Mark::Forbidden;
+            determined(!may_be_marked, "recovering a row that may be marked")?;
+            determined(!event.is_filtered, "recovering a row that a later filter excludes")?;
+            determined(
+                self.setup.source == Source::Wal || !self.setup.has(Feature::NoKey),
+                "recovering a row without a key with polling",
+            )?;
+        }
+        Ok(())
+    }
+
+    fn has_open_mark(&self) -> bool {
+        self.settings.mark.is_some()
+            && self.events.values().any(|event| event.has_row && event.mark == Mark::Allowed)
+    }
+
+    /// Updates each row's [`Mark`] after `step`.
+    pub(super) fn settle_marks(&mut self, step: Step) -> Accepted {
+        use RelayAction::{Advance, AutoRecover, Dismiss, Forget, Recover};
+        if self.setup.mark().is_none() {
+            return Ok(());
+        }
+        let action = match step {
+            Step::Relay(action, RelayName::First) => Some(action),
+            Step::Database(DatabaseAction::Restore) => Some(Recover),
+            _ => None,
+        };
+        // These steps may send or give up a row that was left out, because an update can have moved it into their range.
+        let covers_range = matches!(action, Some(Advance | AutoRecover | Dismiss | Forget | Recover));
+        let can_mark = self.settings.mark.is_some() && self.relays.iter().all(Relay::is_caught_up);
+        let is_in_doubt = self.setup.has(Feature::NoKey) && self.setup.has(Feature::OldRow);
+        let items = self.relays.iter().flat_map(|relay| &relay.items);
+        let needed: BTreeSet<_> = items
+            .filter(|item| !item.is_replay && item.state.is_undelivered())
+            .map(|item| item.event)
+            .collect();
+        for item in self.relays[0].items.iter().filter(|item| item.destination == Destination::Configured) {
+            let event = self.events.get_mut(&item.event).expect("an item has an event");
+            let is_left_out = matches!(item.state, State::Skipped | State::Filtered) && !event.is_filtered;
+            let is_given_up =
+                item.state == State::Skipped && event.id.0 > 0 && event.shape != Shape::Filtered;
+            let is_finished = !item.is_replay
+                && (is_given_up
+                    || matches!(
+                        item.state,
+                        State::Delivered | State::Dropped | State::Discarded | State::Cancelled
+                    ));
+            // `slot forget` deletes the relay's records.
+            event.may_stay_unmarked |= is_in_doubt
+                || event.is_filtered && is_finished
+                || action == Some(Forget) && event.mark == Mark::Allowed;
+            if is_finished && can_mark && !event.may_stay_unmarked && !needed.contains(&event.id) {
+                event.mark = Mark::Required;
+                event.has_row &= !self.settings.deletes();
+            } else if is_finished || item.was_delivered || is_left_out && covers_range {
+                event.mark = event.mark.max(Mark::Allowed);
+            }
+        }
+        self.may_have_changed_rows |= self.settings.mark.is_some();
+        let may_delete =
+            self.settings.deletes() && self.relays[0].process == Process::Running && self.has_open_mark();
+        determined(!may_delete, "a published row that may or may not be deleted")
+    }
+
+    /// The further states that `find` may print because of marks and changed filters.
+    pub(super) fn found_by_marks(&self, item: &Item) -> Vec<&'static str> {
+        let (event, mut states) = (&self.events[&item.event], Vec::new());
+        if self.settings.mark.is_some() && event.mark != Mark::Forbidden && !item.state.is_stored() {
+            // A replay or an earlier delivery has marked the row.
+            let has_only_row =
+                matches!(item.state, State::Unread | State::Outstanding | State::Skipped | State::Filtered);
+            states.extend(has_only_row.then_some("delivered"));
+            states.extend(event.may_stay_unmarked.then_some("unknown"));
+        }
+        states.extend((event.is_filtered && !item.state.is_stored()).then_some("filtered"));
+        states
+    }
+}
