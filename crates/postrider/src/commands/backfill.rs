@@ -152,12 +152,12 @@ pub(super) async fn drain_slot(
     target: &RelayTarget,
 ) -> anyhow::Result<ExitCode> {
     let end = preflight::inspect(admin, target).await?.wal_lsn;
-    run_source(
+    Box::pin(run_source(
         config,
         replication(config, Policy::Run { source: Source::Wal, auto: false })?.until(end),
         Arc::new(HealthState::new()),
         None,
-    )
+    ))
     .await?;
     if preflight::confirmed(admin, target).await? < Some(end) {
         return Ok(failure("the slot still holds events; postrider run delivers them"));
