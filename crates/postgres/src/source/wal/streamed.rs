@@ -76,7 +76,7 @@ impl StreamedTransactions {
         match self.assembler.on_message(message).map_err(|error| Doubt(error.to_string()))? {
             None => {}
             Some(Question::TablesAltered { xid, is_first }) => {
-                Box::pin(self.check_tables(xid, is_first)).await?
+                Box::pin(self.check_tables(xid, is_first)).await?;
             }
             Some(Question::RolledBack(committed)) => {
                 let rolled_back = Box::pin(self.rolled_back(&committed)).await?;
