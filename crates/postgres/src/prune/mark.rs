@@ -34,12 +34,18 @@ use crate::source::backfill::table_key::TableKey;
 use crate::sql::target::{Marking, RelayTarget, TableName};
 
 pub use left_out::{LeftOut, Purpose, give_up_left_out_rows};
-pub use receipts::{Unmarked, delete_orphaned_receipts, keeps_receipts, write_receipts};
+pub use receipts::{
+    Unmarked, delete_orphaned_receipts, delete_unacknowledged_receipts, keeps_receipts, write_receipts,
+};
 
 const WHAT: &str = "mark the published rows";
 
 /// A pass ends after this long, so that its result is reported while a backlog lasts.
 const PASS_TIME: Duration = Duration::from_secs(10);
+
+/// Counting reads every receipt, so this many failing rows are counted again only after [`RECOUNT_AFTER`].
+const LARGE_BACKLOG: u64 = 10_000;
+const RECOUNT_AFTER: Duration = Duration::from_secs(60);
 
 /// The most rows that are remembered while receipts cannot be stored. Older ones are marked by the relay's position.
 pub const REMEMBERED_MAX: usize = 100_000;
@@ -127,6 +133,8 @@ pub struct Marker {
     /// A pass has checked the tables and the stored events without an error.
     is_prepared: bool,
     has_begun: bool,
+    /// A large number of rows that could not be marked, and when they were counted.
+    backlog: Option<(Unmarked, Instant)>,
 }
 
 impl Marker {
@@ -168,12 +176,13 @@ impl Marker {
             selection::follow(admin, target).await?;
         }
         if has_receipts && (is_last || !self.has_begun) {
-            receipts::make_due(admin, target.slot()).await?;
+            receipts::make_due(admin, target).await?;
         }
         self.has_begun = true;
+        self.backlog.take_if(|(_, counted_at)| is_last || counted_at.elapsed() > RECOUNT_AFTER);
         let tables = match Table::all(admin, target, filter).await {
             Err(error) if has_receipts => {
-                pass.unmarked = Unmarked::count_and_trim(admin, target.slot()).await?;
+                pass.unmarked = self.count(admin, target.slot()).await?;
                 pass.unmarked.error = Some(error.to_string());
                 return Ok(pass);
             }
@@ -202,6 +211,17 @@ impl Marker {
         pass.unmarked.rows = pass.unmarked.rows.max(failed);
         pass.unmarked.error = problem.map(|error| error.to_string()).or(pass.unmarked.error);
         Ok(pass)
+    }
+
+    async fn count(&mut self, admin: &Admin, slot: &str) -> Result<Unmarked, Error> {
+        if let Some((unmarked, _)) = &self.backlog {
+            return Ok(unmarked.clone());
+        }
+        let unmarked = Unmarked::count_and_trim(admin, slot).await?;
+        if unmarked.rows >= LARGE_BACKLOG && unmarked.error.is_some() {
+            self.backlog = Some((unmarked.clone(), Instant::now()));
+        }
+        Ok(unmarked)
     }
 
     async fn catch_up(
@@ -251,11 +271,7 @@ impl Marker {
                 has_due = outcomes.len() == BATCH && outcomes.contains(&Outcome::Done);
             }
         }
-        Ok(Pass {
-            unmarked: Unmarked::count_and_trim(admin, slot).await?,
-            has_progressed,
-            has_more: has_new || has_due,
-        })
+        Ok(Pass { unmarked: self.count(admin, slot).await?, has_progressed, has_more: has_new || has_due })
     }
 
     /// Tries each remembered row once. If that fails, the row is left to the relay's position.

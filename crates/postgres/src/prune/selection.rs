@@ -1,6 +1,6 @@
 //! Records which rows the settings select, because a row that was left out must not count as delivered when it is selected later.
 
-use super::retry::STATEMENT_LIMIT;
+use super::retry::{STATEMENT_LIMIT, retry_while_locked};
 use super::skipped::Skipped;
 use super::skipped::history::{History, Marks, Selection};
 use crate::connect::admin::Admin;
@@ -8,6 +8,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::source;
 use crate::source::backfill::mark::Mark;
+use crate::source::backfill::table_key::has_receipts;
 use crate::sql::quote::{double_quoted, literal};
 use crate::sql::target::{Marking, RelayTarget};
 
@@ -72,6 +73,13 @@ pub(super) async fn follow(admin: &Admin, target: &RelayTarget) -> Result<(), Er
     if let Some(rows) = left_out {
         rows.record(admin, slot).await?;
     }
+    // A receipt without a position was written whether or not its row matched the filter, which is applied only later.
+    if history.selection.is_some_and(|old| has_wider_filter(&old, &new))
+        && has_receipts(admin, "select,delete").await?
+    {
+        let delete = "delete from postrider.receipt where slot = $1 and commit_lsn = '0/0' and row_key ->> 'hash' is null";
+        retry_while_locked(admin, WHAT, delete, &[slot]).await?;
+    }
     History::update(admin, slot, |history| {
         history.selection = Some(new.clone());
         // An operator has given up only the rows that were selected at the time.
@@ -103,9 +111,9 @@ pub async fn record_start_without_marks(admin: &Admin, target: &RelayTarget) -> 
     if old.only == describe(target).only { Ok(()) } else { follow(admin, target).await }
 }
 
-/// Records whether the backfill of `init` has failed because none of its rows reached a queue.
-pub async fn record_unrouted_backfill(admin: &Admin, slot: &str, has_failed: bool) -> Result<(), Error> {
-    History::update(admin, slot, |history| history.set_lacks_route(has_failed)).await
+/// Records whether the backfill of `init` is unfinished, and none of its rows is known to have reached a queue.
+pub async fn record_unrouted_backfill(admin: &Admin, slot: &str, lacks_route: bool) -> Result<(), Error> {
+    History::update(admin, slot, |history| history.set_lacks_route(lacks_route)).await
 }
 
 /// Fails after such a backfill. A relay that polls or recovers would send its rows again, drop them and mark them.
@@ -117,15 +125,29 @@ pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> 
     if !marks.is_some_and(|marks| marks.lacks_route) {
         return Ok(());
     }
-    let what = "none of the existing rows reached a queue when init sent them";
-    let why = "correct the route and send them again, or give them up with postrider init --existing skip";
+    let what = "init has not finished, and none of the existing rows is known to have reached a queue";
+    let why = "check the route and send them again, or give them up with postrider init --existing skip";
     Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish").into())
+}
+
+/// Records that receipts are being discarded, so that `init --existing publish` does not take their rows for unsent ones.
+pub(super) async fn record_lost_receipts(admin: &Admin, slot: &str) -> Result<(), Error> {
+    History::update(admin, slot, |history| {
+        if let Some(marks) = &mut history.marks {
+            marks.since_set_up = false;
+        }
+    })
+    .await
 }
 
 /// Whether `new` may select a row that `old` does not. An empty list restricts nothing.
 fn is_wider(old: &Selection, new: &Selection) -> bool {
     let keeps_values = !new.values.is_empty() && new.values.iter().all(|value| old.values.contains(value));
-    !(old.values.is_empty() || keeps_values) || !(old.only.is_empty() || old.only == new.only)
+    !(old.values.is_empty() || keeps_values) || has_wider_filter(old, new)
+}
+
+fn has_wider_filter(old: &Selection, new: &Selection) -> bool {
+    !(old.only.is_empty() || old.only == new.only)
 }
 
 /// The value of [`Marks::column`] for the current settings.

@@ -42,7 +42,15 @@ pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspect
         "select from postrider.relay where slot = $1 and watermark = slot_lsn and drained_at is null"
     };
     Ok(admin.exists(WHAT, Operation::Relay, statement, &[target.slot()]).await?
-        && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default())
+        && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default()
+        && !had_backfill(admin, target).await?)
+}
+
+/// Whether the relay was set up with a backfill. A switch of the source keeps only the empty range that records this.
+pub async fn had_backfill(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+    let statement = r#"select from postrider.relay r
+        where slot = $1 and to_jsonb(r) -> 'skipped' @> '[{"from": 0, "to": 0, "empty": true}]'"#;
+    admin.exists(WHAT, Operation::Relay, statement, &[target.slot()]).await
 }
 
 /// Whether a relay holds the slot or the lease.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use postrider_postgres::internal::source::stored_backfill_rows;
 use postrider_postgres::internal::{RowState, preflight, prune, source};
-use postrider_postgres::{Admin, BackfillProgress, Error, Reason, Recovery, RelayTarget, SlotRepair, Source};
-use postrider_relay::{Ignored, Lsn};
+use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
+use postrider_relay::{Ignored, Lsn, Unrouted};
 
 use super::failure;
 use super::setup_progress::print_progress;
@@ -37,7 +37,8 @@ pub(super) fn driver(config: &Config, policy: Policy, creation: SlotCreation) ->
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
-    send_rows(config, admin, target, false).await
+    prune::check_no_unrouted_backfill(admin, target).await?;
+    send_rows(config, admin, target, false, Arc::new(HealthState::new())).await
 }
 
 /// Like [`send`], for `init`. If the relay marks rows and all events are dropped as unrouted, it fails and keeps the backfill.
@@ -46,15 +47,24 @@ pub(super) async fn send_existing(
     admin: &Admin,
     target: &RelayTarget,
 ) -> anyhow::Result<ExitCode> {
-    let needs_route = config.outbox.marking().is_some();
-    prune::record_unrouted_backfill(admin, target.slot(), false).await?;
-    let result = send_rows(config, admin, target, needs_route).await;
-    if let Err(error) = &result
-        && matches!(error.downcast_ref(), Some(Error::Stop(problem)) if problem.reason == Reason::ExistingRows)
-    {
-        prune::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
-    }
-    result
+    let needs_route = config.outbox.marking().is_some() && config.quarantine.unrouted == Unrouted::Accept;
+    // The record comes first, so that a relay does not drop the rows after this command was interrupted.
+    prune::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
+    let health_state = Arc::new(HealthState::new());
+    let result = send_rows(config, admin, target, needs_route, Arc::clone(&health_state)).await;
+    let Tally { sent, unrouted, .. } = Tally::of(&health_state);
+    let recorded = if !needs_route {
+        Ok(())
+    } else if sent > 0 || matches!(result, Ok(ExitCode::SUCCESS)) {
+        prune::record_unrouted_backfill(admin, target.slot(), false).await
+    } else if unrouted > 0 {
+        prune::mark::delete_unacknowledged_receipts(admin, target).await
+    } else {
+        Ok(())
+    };
+    let exit = result?;
+    recorded?;
+    Ok(exit)
 }
 
 async fn send_rows(
@@ -62,12 +72,12 @@ async fn send_rows(
     admin: &Admin,
     target: &RelayTarget,
     needs_route: bool,
+    health_state: Arc<HealthState>,
 ) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, target).await?;
     let Some(progress @ BackfillProgress { rows, sent }) = inspection.backfill() else {
         return Ok(ExitCode::SUCCESS);
     };
-    let health_state = Arc::new(HealthState::new());
     let end = inspection.record.as_ref().and_then(|record| record.existing_lsn).unwrap_or_default();
     if inspection.poller().is_some_and(|poller| poller.confirmed < end) {
         // The rows are ordinary pending events. If a relay is running, this only waits for it.
@@ -77,7 +87,9 @@ async fn send_rows(
             never = show_progress(&health_state, rows) => match never {},
         }
         if preflight::confirmed(admin, target).await? < Some(end) {
-            return Ok(failure("some existing rows are still pending; postrider run delivers them"));
+            let advice =
+                if needs_route { "run the same command again" } else { "postrider run delivers them" };
+            return Ok(failure(&format!("some existing rows are still pending; {advice}")));
         }
     } else if sent < rows {
         let (source, end) = (replication(config, Policy::SendBackfill)?, progress.last_watermark());
@@ -117,14 +129,13 @@ async fn report_rows(admin: &Admin, target: &RelayTarget, rows: u64, tally: Tall
     print(&format!("existing rows: {}\n", parts.join(", ")))
 }
 
-/// Carries out the recovery that `driver` has previewed, and sends its rows.
+/// Carries out the recovery that `driver` has previewed. The caller then sends its rows.
 pub(super) async fn repair(
-    config: &Config,
     admin: &Admin,
     target: &RelayTarget,
     recovery: &Recovery,
     driver: &Driver,
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<()> {
     let is_approximate = source::is_backfill_order_approximate(admin, target, &recovery.backfill).await?;
     let holder = match driver.run(admin, target, None).await {
         Ok((Step::Stop, seen)) => return Err(seen.into_error().into()),
@@ -142,7 +153,7 @@ pub(super) async fn repair(
     if recovery.slot == SlotRepair::None {
         notice("later events of the same aggregates may already have been delivered");
     }
-    send(config, admin, target).await
+    Ok(())
 }
 
 /// Delivers the events that the slot holds now. The exit code is 1 if it was interrupted.

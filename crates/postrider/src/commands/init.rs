@@ -299,13 +299,17 @@ async fn handle_existing_rows(
         if step == Step::Stop {
             return Err(seen.into_error().into());
         }
-        if let Some(recovery) = driver.recovery_at(step, &seen)
-            && backfill::repair(config, admin, &target, &recovery, &driver).await? != ExitCode::SUCCESS
-        {
-            return Ok(ExitCode::FAILURE);
+        if let Some(recovery) = driver.recovery_at(step, &seen) {
+            backfill::repair(admin, &target, &recovery, &driver).await?;
+            if backfill::send_existing(config, admin, &target).await? != ExitCode::SUCCESS {
+                return Ok(ExitCode::FAILURE);
+            }
         }
     } else if inspection.backfill().is_none() {
-        return Err(own_poller::too_late(admin, &target, &inspection).await?.into());
+        if config.outbox.marking().is_none() || !setup::own_poller::had_backfill(admin, &target).await? {
+            return Err(own_poller::too_late(admin, &target, &inspection).await?.into());
+        }
+        print("existing rows: 0 sent, because the backfill was finished earlier\n")?;
     } else if is_repeated && config.outbox.marking().is_some() {
         if Box::pin(left_out::publish(config, init, admin, &target)).await? != ExitCode::SUCCESS {
             return Ok(ExitCode::FAILURE);

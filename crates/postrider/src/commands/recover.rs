@@ -100,7 +100,8 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
         anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
     }
-    let mut exit = backfill::repair(&backfill_config, &admin, &target, &recovery, &driver).await?;
+    backfill::repair(&admin, &target, &recovery, &driver).await?;
+    let mut exit = backfill::send(&backfill_config, &admin, &target).await?;
     if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
         exit = backfill::drain_slot(config, &admin, &target).await?;
     }

@@ -195,7 +195,8 @@ impl<S: EventSource> MainLoop<S> {
             written = self.receipts.next() => self.on_receipts_written(written),
             (id, result) = self.quarantine.next(), if is_prepared => self.on_task_result(id, result)?,
             why = self.handover.due() => self.hand_over(&why),
-            never = self.maintenance.run() => match never {},
+            // At a connection limit, the receipt writer must get its connection first.
+            never = self.maintenance.run(), if is_prepared => match never {},
             event = self.source.next(accepting), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
         }

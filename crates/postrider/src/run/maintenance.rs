@@ -115,7 +115,10 @@ impl Maintenance {
     /// Cancels the tasks, and writes the last marks of the open session within `limit`. Describes the rows that are left.
     pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
         self.running = None;
-        published_marker::finish(&self.context, self.server.as_ref()?, limit).await
+        match &self.server {
+            Some(server) => published_marker::finish(&self.context, server, limit).await,
+            None => self.context.marker.describe_last_count(),
+        }
     }
 
     pub(super) fn set_quarantine_total(&self, events: u64) {

@@ -161,14 +161,23 @@ pub(crate) enum NoSession {
 }
 
 /// A missing column is fatal only at startup. Later, the events that need it are quarantined.
-async fn check_at_startup(admin: &Admin, target: &RelayTarget, inspection: &Inspection) -> Result<(), Error> {
+/// `sends_backfill` says that this process is a command, which guards the route of its rows itself.
+async fn check_at_startup(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+    sends_backfill: bool,
+) -> Result<(), Error> {
     inspection.check_columns(target)?;
     doctor::check_filter_values(admin, target).await?;
     Box::pin(own_poller::check_first_start(admin, target, inspection)).await?;
-    prune::check_no_unrouted_backfill(admin, target).await?;
-    // Delivery does not depend on this record.
-    if let Err(error) = prune::record_start_without_marks(admin, target).await {
-        warn!("failed to {error}");
+    if !sends_backfill {
+        prune::check_no_unrouted_backfill(admin, target).await?;
+    }
+    // An unrecorded filter would let its rows be marked later, so the attempt is repeated unless the failure is permanent.
+    match prune::record_start_without_marks(admin, target).await {
+        Err(error @ Error::Stop(_)) => warn!("failed to {error}"),
+        result => result?,
     }
     for finding in doctor::check_message_ids(admin, target).await? {
         warn!(fix = finding.cure.first(), "{}: {}", finding.what, finding.why);

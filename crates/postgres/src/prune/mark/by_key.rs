@@ -13,6 +13,7 @@ use super::receipts::Outcome;
 use super::table::{Table, isolate_failures, place};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
+use crate::prune::selection::record_lost_receipts;
 use crate::source::backfill::table_key::TableKey;
 
 /// Returns a row if a relay other than $1 may read the table with OID $2. An old schema lacks the column `coverage`.
@@ -56,8 +57,13 @@ async fn mark_group(
     outcomes: &mut [Outcome],
 ) -> Result<(), Error> {
     let (Table { admin, target, outbox, .. }, first) = (table, items[0].1);
-    if first.key.keys().any(|name| outbox.find_column(name).is_none()) {
-        return Ok(());
+    if let Some(column) = first.key.keys().find(|name| outbox.find_column(name).is_none()) {
+        tracing::warn!(
+            rows = items.len(),
+            "delivered rows stay unmarked, because {} no longer has their key column {column}",
+            outbox.name
+        );
+        return record_lost_receipts(admin, target.slot()).await;
     }
     let former_key = TableKey::on_columns(admin, target, outbox, first.key.keys().cloned().collect());
     let key = table.key.as_ref().filter(|key| key.describes(first)).unwrap_or(&former_key);

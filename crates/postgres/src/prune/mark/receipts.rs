@@ -10,9 +10,12 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::{Parameter, text_parameters};
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::preflight;
 use crate::prune::retry::{STATEMENT_LIMIT, retry_while_locked};
+use crate::prune::selection::record_lost_receipts;
 use crate::source::backfill::table_key::has_receipts;
 use crate::sql::position;
+use crate::sql::target::RelayTarget;
 
 const READ: &str = "read postrider.receipt";
 const WRITE: &str = "write to postrider.receipt";
@@ -60,6 +63,7 @@ impl Unmarked {
             retry_while_locked(admin, READ, include_str!("receipts/count.sql"), &[slot]).await?.remove(0);
         let excess = row.get::<_, i64>("receipts").cast_unsigned().saturating_sub(RECEIPTS_MAX);
         if excess > 0 {
+            record_lost_receipts(admin, slot).await?;
             retry_while_locked(admin, WRITE, include_str!("receipts/trim.sql"), &[slot, &excess.to_string()])
                 .await?;
             tracing::warn!(
@@ -113,14 +117,28 @@ pub async fn delete_orphaned_receipts(admin: &Admin, slot: &str) -> Result<(), E
     Ok(())
 }
 
+/// Deletes the receipts of the events that a stopped relay will read again.
+pub async fn delete_unacknowledged_receipts(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    if keeps_receipts(admin).await? {
+        let Acknowledged { below, backfill } = Acknowledged::read(admin, target).await?;
+        let (lsn, done) = backfill.unwrap_or((below, 0));
+        let parameters = [target.slot(), &below.to_string(), &lsn.to_string(), &done.to_string()];
+        retry_while_locked(admin, WRITE, include_str!("receipts/delete_unacknowledged.sql"), &parameters)
+            .await?;
+    }
+    Ok(())
+}
+
 /// Whether any receipt is untried or due.
 pub(super) async fn are_waiting(admin: &Admin, slot: &str) -> Result<bool, Error> {
     let any = "select from postrider.receipt where slot = $1 and retry_at <= now() order by retry_at limit 1";
     Ok(!retry_while_locked(admin, READ, any, &[slot]).await?.is_empty())
 }
 
-pub(super) async fn make_due(admin: &Admin, slot: &str) -> Result<(), Error> {
-    retry_while_locked(admin, WRITE, include_str!("receipts/make_due.sql"), &[slot]).await.map(drop)
+pub(super) async fn make_due(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    let polling_end = preflight::inspect(admin, target).await?.poller().map(|poller| poller.end.to_string());
+    let parameters = [target.slot(), polling_end.as_deref().unwrap_or_default()];
+    retry_while_locked(admin, WRITE, include_str!("receipts/make_due.sql"), &parameters).await.map(drop)
 }
 
 /// Up to [`BATCH`] receipts.

@@ -61,5 +61,10 @@ pub(super) async fn publish(
     setup::repair(admin, target, &recovery, init.creation.options(), &mut |_| {}).await?;
     source::unlock_recovery(admin, target.slot()).await?;
     notice("later events of the same aggregates may already have been delivered");
-    backfill::send_existing(config, admin, target).await
+    let exit = backfill::send_existing(config, admin, target).await?;
+    if exit != ExitCode::SUCCESS || inspection.poller().is_some() {
+        return Ok(exit);
+    }
+    // A row that was committed just before the copy is now marked. While its event is pending, it would look like a poller's work.
+    backfill::drain_slot(config, admin, target).await
 }

@@ -30,6 +30,8 @@ pub(super) struct Memory {
     marker: Mutex<Marker>,
     /// The sent rows without a receipt that the marker has not taken yet.
     sent: RefCell<Vec<SentRow>>,
+    /// The rows that the latest pass has left, even if its session has ended.
+    last_count: Cell<u64>,
     pub(super) keys: Cell<Option<Vec<KeyColumns>>>,
 }
 
@@ -39,6 +41,15 @@ impl Memory {
         if sent.len() < REMEMBERED_MAX {
             sent.extend(rows);
         }
+    }
+
+    /// Describes the rows that are left, for a relay that stops without a session.
+    pub(super) fn describe_last_count(&self) -> Option<String> {
+        let rows = Some(self.last_count.get()).filter(|rows| *rows > 0)?;
+        Some(format!(
+            "{} had not been marked as published when this relay was last active",
+            count(rows, "delivered row")
+        ))
     }
 
     /// Starts a session.
@@ -90,6 +101,7 @@ pub(super) async fn run(context: &Context, server: &Server) {
             warn!(rows, "delivered rows are not being marked as published, retrying: {}", escape_lines(text));
         }
         last_error = error;
+        memory.last_count.set(rows);
         report(context, Some(pass.unmarked));
         // A pass over a table without a key can be slow, and should not run continuously.
         let pause = if pass.has_more { Duration::ZERO } else { PAUSE.max(started.elapsed()) };

@@ -99,7 +99,8 @@ impl Settings {
         let target = &self.target;
         self.supported.clone()?;
         if is_first {
-            check_at_startup(&admin, target, &preflight::check_polling(&admin, target, false).await?).await?;
+            let inspection = preflight::check_polling(&admin, target, false).await?;
+            check_at_startup(&admin, target, &inspection, self.end.is_some()).await?;
         }
         let lease = match Lease::acquire(&admin, target, holder, self.polling.lease).await {
             Err(Error::Standby { .. }) => {

@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 35] = [
+const METRICS: [&str; 36] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -41,6 +41,7 @@ const METRICS: [&str; 35] = [
     "postrider_spilled_bytes",
     "postrider_spilled_events",
     "postrider_table_unread",
+    "postrider_unmarked_rows",
     "postrider_unreported_events",
 ];
 

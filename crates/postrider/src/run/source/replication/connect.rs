@@ -18,7 +18,7 @@ use super::acknowledge::Acknowledger;
 use super::stall::StallDetector;
 use super::{Replication, State, Streaming};
 use crate::run::recovery::driver::{Driver, SlotStart};
-use crate::run::recovery::plan::Step;
+use crate::run::recovery::plan::{Policy, Step};
 use crate::run::source::reconnect::Reconnect;
 use crate::run::source::{
     Fence, IdScope, NoSession, Session, SourceEvent, check_at_startup, log_new_warnings, warnings,
@@ -95,7 +95,8 @@ impl Connector {
         }
         let inspection = Box::new(preflight::check(&admin, target, None).await?);
         if !self.has_connected {
-            check_at_startup(&admin, target, &inspection).await?;
+            check_at_startup(&admin, target, &inspection, self.driver.policy() == Policy::SendBackfill)
+                .await?;
         }
         Ok(match step {
             Step::StandBy(holder) => {

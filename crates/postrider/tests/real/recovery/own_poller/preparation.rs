@@ -1,7 +1,7 @@
 //! Whatever was tried beside a poller, a takeover sends exactly its unfinished rows, or refuses with steps that work.
 
 use anyhow::{Result, ensure};
-use testenv::Scope;
+use testenv::{Scope, eventually};
 
 use super::wait_ids;
 use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
@@ -206,6 +206,59 @@ async fn a_backfill_that_reaches_no_queue_fails_and_deletes_nothing() -> Result<
     relay.wait_log("every event so far was dropped", LIMIT).await?;
     assert_eq!(relay.count_lines("event.unwanted"), 1);
     wait_ids(&env, "events", "").await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn an_interrupted_backfill_without_a_route_leaves_no_receipt_and_is_not_continued() -> Result<()> {
+    let mut env = with_rows("interrupted route", "(0, 0)").await?;
+    env.execute("insert into events select generate_series(1, 19999); grant delete on events to public")
+        .await?;
+    env.queue.unbind(env.name(), "#").await?;
+    env.set("outbox.delete_published", "true");
+    env.set("quarantine.unrouted", "drop");
+    let slow =
+        env.admin.clone().set("limits.events_per_second", "2000").set("limits.in_flight_events", "500");
+    let mut init = slow.start(&["init", "--existing", "publish"])?;
+    let receipt = async || Ok(env.text("select id::text from postrider.receipt limit 1").await.ok());
+    eventually("a receipt", LIMIT, receipt).await?;
+    assert_eq!(init.terminate(LIMIT).await?.code(), Some(1), "{}", init.log_text());
+    env.grant().await?;
+    expect_fatal_error(&env.program, &["init --existing skip"]).await?;
+    assert_eq!(env.text("select count(*)::text from postrider.receipt").await?, "0");
+    assert_eq!(env.text("select count(*)::text from events").await?, "20000");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_backlog_of_an_added_table_is_not_deleted_if_it_reaches_no_queue() -> Result<()> {
+    let mut env = with_rows("added route", "(1, 0)").await?;
+    env.set("outbox.delete_published", "true");
+    env.set("quarantine.unrouted", "drop");
+    expect(&env.admin, "init --existing publish", 0).await?;
+    env.queue.unbind(env.name(), "#").await?;
+    env.execute("create table added (like events including all); insert into added values (2), (3)").await?;
+    env.set("outbox.table", "events,added");
+    let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
+    ensure!(refusal.contains("none of the existing rows has reached a queue"), "{refusal}");
+    assert_eq!(env.text("select count(*)::text from added").await?, "2");
+    env.queue.bind(env.name(), "#").await?;
+    expect(&env.admin, "init --existing publish", 0).await?;
+    assert_eq!(received(&env).await?, "1 2 3");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_repeated_init_keeps_the_pending_events_after_a_switch_to_polling() -> Result<()> {
+    let mut env = with_rows("switched init", "(1, 0)").await?;
+    use_status(&mut env);
+    expect(&env.admin, "init --existing publish", 0).await?;
+    expect(&env.admin, "init --source polling", 0).await?;
+    env.execute("insert into events values (2); delete from events where id = 2").await?;
+    expect(&env.admin, "init --existing publish", 0).await?;
+    env.grant().await?;
+    let mut relay = env.start_relay().await?;
+    env.wait_message("2").await?;
     relay.expect_drain().await
 }
 

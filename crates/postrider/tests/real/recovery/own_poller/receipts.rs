@@ -126,6 +126,33 @@ async fn an_event_is_delivered_but_not_acknowledged_until_its_receipt_is_stored(
     wait_ids(&env, "events where status <> 2", "").await
 }
 
+#[tokio::test]
+async fn a_filtered_row_is_not_given_up_if_the_filter_is_removed_before_its_turn() -> Result<()> {
+    let mut env = with_rows("wider filter", "(1, 0), (2, 0)").await?;
+    env.execute("update events set live = id = 1").await?;
+    use_status(&mut env);
+    env.set("outbox.only", "live=true");
+    expect(&env.admin, "init --existing skip", 0).await?;
+    env.grant().await?;
+    // This keeps the receipts, as a large backlog would.
+    env.execute(
+        "create function keep() returns trigger language plpgsql as 'begin return null; end';
+         create trigger keep before delete on postrider.receipt for each row execute function keep()",
+    )
+    .await?;
+    let mut relay = env.start_relay().await?;
+    wait_ids(&env, "events where status = 2", "1").await?;
+    relay.expect_drain().await?;
+    assert_eq!(env.text("select count(*)::text from postrider.receipt").await?, "2");
+    env.execute("drop trigger keep on postrider.receipt").await?;
+    env.set("outbox.only", "");
+    let mut relay = env.start_relay().await?;
+    wait_ids(&env, "postrider.receipt", "").await?;
+    relay.expect_drain().await?;
+    assert_eq!(env.text("select status::text from events where id = 2").await?, "0");
+    Ok(())
+}
+
 /// The database is put into the state in which each release leaves it: the first row was left out, the second is a stored timer.
 #[tokio::test]
 async fn marking_continues_on_the_records_of_earlier_releases() -> Result<()> {
