@@ -9,7 +9,7 @@ use super::acknowledged::Acknowledged;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::{Parameter, text_parameters};
 use crate::connect::sqlstate::Operation;
-use crate::error::Error;
+use crate::error::{Error, Reason};
 use crate::preflight;
 use crate::prune::retry::{STATEMENT_LIMIT, retry_while_locked};
 use crate::prune::selection::record_lost_receipts;
@@ -112,7 +112,11 @@ pub async fn write_receipts(admin: &Admin, slot: &str, rows: &[SentRow]) -> Resu
 pub async fn delete_orphaned_receipts(admin: &Admin, slot: &str) -> Result<(), Error> {
     if has_receipts(admin, "select,delete").await? {
         let delete = "delete from postrider.receipt where slot = $1 and not exists (select from postrider.relay where slot = $1)";
-        retry_while_locked(admin, WRITE, delete, &[slot]).await?;
+        match retry_while_locked(admin, WRITE, delete, &[slot]).await {
+            // The relay was not removed, but `init` is about to restore a dropped `postrider.relay`.
+            Err(Error::Stop(problem)) if problem.reason == Reason::NoSchema => {}
+            result => drop(result?),
+        }
     }
     Ok(())
 }
