@@ -1,7 +1,7 @@
 //! Whatever was tried beside a poller, a takeover sends exactly its unfinished rows, or refuses with steps that work.
 
 use anyhow::{Result, ensure};
-use testenv::{Scope, eventually};
+use testenv::{Scope, Source, eventually};
 
 use super::wait_ids;
 use crate::support::{LIMIT, TestEnv, command, expect, expect_fatal_error};
@@ -238,6 +238,9 @@ async fn the_backlog_of_an_added_table_is_not_deleted_if_it_reaches_no_queue() -
     expect(&env.admin, "init --existing publish", 0).await?;
     env.queue.unbind(env.name(), "#").await?;
     env.execute("create table added (like events including all); insert into added values (2), (3)").await?;
+    if Source::selected() == Source::Wal {
+        env.execute(&format!("alter publication {} add table added", env.name())).await?;
+    }
     env.set("outbox.table", "events,added");
     let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
     ensure!(refusal.contains("none of the existing rows has reached a queue"), "{refusal}");
