@@ -363,11 +363,12 @@ begin
     return new;
 end
 $$;
+comment on function postrider.issue_receipt() is 'Internal: writes the receipt of a stored event that is delivered or given up.';
 
 if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
     where p.pronamespace = to_regnamespace('postrider') and p.proname = 'issue_receipt' and t.tgenabled = 'O'
     having count(*) = 2) then
-    step := 'function postrider.issue_receipt';
+    step := 'triggers on the table postrider.quarantine';
     create or replace trigger receipt_on_update before update on postrider.quarantine for each row
         when (old.row_key is not null and new.state in ('delivered', 'discarded', 'cancelled'))
         execute function postrider.issue_receipt();
@@ -375,7 +376,6 @@ if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
         when (old.row_key is not null and old.state in ('waiting', 'scheduled'))
         execute function postrider.issue_receipt();
 end if;
-comment on function postrider.issue_receipt() is 'Internal: writes the receipt of a stored event that is delivered or given up.';
 
 -- The relay consults this table when a scheduled event is due, so a cancellation does not depend on the slot. Rows are
 -- never updated.
