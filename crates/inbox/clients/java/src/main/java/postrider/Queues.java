@@ -48,7 +48,11 @@ final class Queues {
     Integer countConsumers(Connection connection) {
         try {
             var channel = connection.createChannel();
-            int count = channel.queueDeclarePassive(hasPartitions() ? name + ".0" : name).getConsumerCount();
+            var declared = channel.queueDeclarePassive(hasPartitions() ? name + ".0" : name);
+            if (declared == null) {
+                return null; // An application's tests may supply a mock channel.
+            }
+            int count = declared.getConsumerCount();
             channel.abort();
             return count;
         } catch (IOException | ShutdownSignalException refused) {
