@@ -348,6 +348,8 @@ impl RabbitMq {
             format!("listeners.tcp.1 = 127.0.0.1:{}", self.port()),
             // Keep a nearly full disk from blocking publishers.
             "disk_free_limit.absolute = 1MB".to_owned(),
+            // On a loaded machine, a test can need more than the default 10 seconds to open a connection.
+            format!("handshake_timeout = {}", LIMIT.as_millis()),
         ];
         if let Some(share) = options.memory_watermark {
             lines.push(format!("vm_memory_high_watermark.relative = {share}"));
