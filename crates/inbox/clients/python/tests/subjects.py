@@ -20,6 +20,8 @@ import postrider.sqlalchemy
 from postrider import Limits, Message, aio
 
 KINDS = ("psycopg", "asyncio", "django", "django pool", "sqlalchemy", "asyncpg", "sqlalchemy asyncio")
+# The manual asks for this option, because the library cannot end a blocking ORM's wait for a connection.
+CONNECT_TIMEOUT = {"connect_timeout": "10"}
 
 
 class Subject(ExitStack):
@@ -49,7 +51,7 @@ class Subject(ExitStack):
             return None
         if "django" in self.kind:
             default = connections.settings["default"]
-            options = default["OPTIONS"] | {"port": parsed.port, "sslmode": "disable"}
+            options = default["OPTIONS"] | CONNECT_TIMEOUT | {"port": parsed.port, "sslmode": "disable"}
             options |= {"pool": {"min_size": 3}} if "pool" in self.kind else {}
             alias = f"{self.kind} subject"
             connections.settings[alias] = default | {"OPTIONS": options, "NAME": parsed.database}
@@ -62,6 +64,8 @@ class Subject(ExitStack):
             return postrider.django.Database(alias)
         driver, plain = ("asyncpg", "ssl") if self.kind == "asyncpg" else ("psycopg", "sslmode")
         parsed = parsed.set(drivername=f"postgresql+{driver}", query={plain: "disable"})
+        if self.kind == "sqlalchemy":
+            parsed = parsed.update_query_dict(CONNECT_TIMEOUT)
         self.engine: Any = (create_async_engine if self.api is aio else create_engine)(parsed, **pool)
         self.callback(lambda: self.finish(self.engine.dispose()))
         return self.api.sqlalchemy.Database(self.engine)
