@@ -62,8 +62,13 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
     let mut env = empty_database(server).await?;
     env.execute("set check_function_bodies = off").await?;
     env.execute(&std::fs::read_to_string(release.join(dump))?.replace(RECORDED_NAME, env.name())).await?;
-    env.admin = env.admin.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
-    env.program = env.program.clone().env("POSTRIDER_CONFIG", release.join("postrider.toml"));
+    for program in [&mut env.base.admin, &mut env.base.program] {
+        // The rows have the dates of their recording, so the default retention would delete the finished ones a week later.
+        *program = program
+            .clone()
+            .env("POSTRIDER_CONFIG", release.join("postrider.toml"))
+            .set("quarantine.retention_days", "36500");
+    }
     waiting::declare_queue(&env, &[]).await?;
     Ok(env)
 }
