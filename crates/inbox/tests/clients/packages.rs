@@ -13,7 +13,7 @@ use crate::project::{Language, Project, run};
 async fn python() -> Result<()> {
     let project = Project::of_library(Language::Python).await?.with_tables()?;
     let checks = r#". .venv/bin/activate
-        python -m unittest discover "$CLIENTS/python/tests"
+        python -m unittest discover --buffer "$CLIENTS/python/tests"
         cd "$CLIENTS/python"
         ruff check && ruff format --check && mypy && lint-imports"#;
     run_with_database(project.shell(checks)).await?;

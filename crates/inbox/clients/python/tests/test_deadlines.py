@@ -22,6 +22,22 @@ from postrider._database.adapters import Pool
 SQLALCHEMY = ("sqlalchemy", "asyncpg", "sqlalchemy asyncio")
 
 
+@contextmanager
+def impatient(kind: str, url: str = URL, **options: Any) -> Iterator[Subject]:
+    """A subject that has handled one message, and then has a short deadline.
+
+    It keeps its statement timeout, because a short one would cancel healthy statements on a busy machine.
+    """
+    with Subject(kind, url, **options) as subject:
+        assert subject.process() == "process"
+        watchdog = subject.processor._runner.calls.watchdog
+        # If that message was slow, its last heartbeat must not meet the fault that the test prepares.
+        while watchdog._beating and not watchdog._beating.done():
+            subject.loop.run_until_complete(asyncio.sleep(0.05))
+        watchdog.deadline = 1.5
+        yield subject
+
+
 @patch.multiple("postrider._watchdog.patrol", TICK=0.1, GRACE=1, _SLOW=0.2)
 @patch("postrider._watchdog.heartbeats.INTERVAL", 0.2)
 @patch.dict(os.environ, PGSSLMODE="disable")
@@ -32,8 +48,7 @@ class Deadlines(unittest.TestCase):
 
     def expect_recovery(self, at: bytes, kinds: Any = KINDS, lingers: bool = True, **options: Any) -> None:
         def check(kind: str) -> None:
-            with closing(Proxy(URL)) as proxy, Subject(kind, proxy.url, **{"timeout": 0.5} | options) as it:
-                self.assertEqual(it.process(), "process")
+            with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url, **options) as it:
                 if kind in SQLALCHEMY:
                     for idle in [it.finish(it.engine.connect()) for _ in range(4)]:
                         it.finish(idle.close())
@@ -69,20 +84,22 @@ class Deadlines(unittest.TestCase):
             with database.cursor().copy("copy lines from stdin") as copy:
                 copy.write_row(["in the copy"])
 
-        with closing(Proxy(URL)) as proxy, Subject("psycopg", proxy.url, timeout=0.5) as subject:
+        with closing(Proxy(URL)) as proxy, impatient("psycopg", proxy.url) as subject:
             proxy.cut_at = b"in the copy"
             setup = "set local statement_timeout = 0", "create temporary table lines (line text)"
             self.assertEqual(subject.process(*setup, then=load), "process")
             self.assertEqual(proxy.cuts, 1)
 
     def test_silence_at_the_commit_without_a_statement_timeout(self) -> None:
+        with Subject("psycopg", timeout=0) as subject:
+            self.assertEqual(subject.processor._runner.calls.watchdog.deadline, 35)
         self.expect_recovery(b"close postrider_guard", ("psycopg", "asyncio"), lingers=False, timeout=0)
 
     def test_a_handler_may_take_longer_than_the_deadline(self) -> None:
         def check(kind: str) -> None:
             # This pool has no connection for heartbeats.
             pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1} if kind == "sqlalchemy" else {}
-            with Subject(kind, URL, 0.5, **pool) as subject:
+            with impatient(kind, URL, **pool) as subject:
                 outcome = subject.process("set local statement_timeout = 0", "select pg_sleep(2.5)")
                 self.assertEqual(outcome, "process")
 
@@ -93,12 +110,12 @@ class Deadlines(unittest.TestCase):
             for _ in database.cursor().stream("select generate_series(1, 5)"):
                 time.sleep(0.5)
 
-        with Subject("psycopg", timeout=0.5) as subject:
+        with impatient("psycopg") as subject:
             self.assertEqual(subject.process(then=read), "process")
 
     def test_a_result_may_flow_slowly(self) -> None:
         def check(kind: str) -> None:
-            with closing(Proxy(URL)) as proxy, Subject(kind, proxy.url, 0.5) as subject:
+            with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url) as subject:
                 proxy.pause = 0.1
                 started = time.monotonic()
                 query = "select repeat('x', 65536) from generate_series(1, 40)"
@@ -110,7 +127,7 @@ class Deadlines(unittest.TestCase):
         self.assertEqual([call for call in abort.call_args_list if not call.args[0].is_heartbeat], [])
 
     def test_a_loop_whose_handler_is_answered_stays_ready_without_heartbeats(self) -> None:
-        with Subject("sqlalchemy", URL, 0.5, pool_size=1, max_overflow=0, pool_timeout=0.1) as subject:
+        with impatient("sqlalchemy", pool_size=1, max_overflow=0, pool_timeout=0.1) as subject:
             status = subject.processor._runner.reporter.status
 
             def poll(_: object) -> None:
@@ -139,7 +156,7 @@ class Deadlines(unittest.TestCase):
 
     def test_a_shutdown_ends_a_wait_about_which_there_is_no_evidence(self) -> None:
         pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 0.1}
-        with closing(Proxy(URL)) as proxy, Subject("sqlalchemy", proxy.url, 0.5, **pool) as subject:
+        with closing(Proxy(URL)) as proxy, impatient("sqlalchemy", proxy.url, **pool) as subject:
             proxy.cut_at = b"close postrider_guard"
             self.assertRaises(InterruptedError, subject.process, then=lambda _: subject.processor._stop.set())
 
