@@ -79,6 +79,9 @@ func (i Inbox) claimStatement(c claim, from string) statement {
 	return statement{"select postrider.inbox_claim" + shared + ") from " + from, arguments}
 }
 
+// countClaim adds one character to a setting for each claim. A rollback to a savepoint undoes both.
+const countClaim = "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''"
+
 // declareClaims prepares at least one claim. Each is made only when it is fetched from postrider_claims.
 func (i Inbox) declareClaims(claims []claim) statement {
 	function := "postrider.inbox_claim"
@@ -87,9 +90,18 @@ func (i Inbox) declareClaims(claims []claim) statement {
 	}
 	query := `declare postrider_claims no scroll cursor for
 		select ` + function + `($1::text, id, $2::text, null, aggregate, seq, $3::boolean, decode(hash, 'hex'))
-		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)`
+		from json_to_recordset($4::text::json) as message (id text, hash text, aggregate text, seq bigint)
+		where ` + countClaim
 	encoded, _ := json.Marshal(claims) // Strings always have an encoding.
 	return statement{query, []any{i.Consumer, i.Source, i.StartAtOne, string(encoded)}}
+}
+
+// checkClaims returns a statement that fails if a handler has undone a claim, by rolling back to a savepoint of an
+// earlier handler. The check passes if a handler has ended the whole transaction, because the guard reports that.
+func checkClaims(fetched int) string {
+	return fmt.Sprintf(`select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
+		from pg_cursors where name = 'postrider_claims'
+		and length(current_setting('postrider.claims', true)) <> %d`, fetched)
 }
 
 // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.

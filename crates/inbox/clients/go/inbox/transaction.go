@@ -98,6 +98,11 @@ func (r *record) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, han
 			r.suspect = max(r.suspect, suspectHandler)
 		}
 	}
+	if r.reached > 0 {
+		if err := t.exec(checkClaims(r.reached)); err != nil {
+			return r.afterStatement(t, err)
+		}
+	}
 	return r.afterStatement(t, t.finish(releaseGuard))
 }
 

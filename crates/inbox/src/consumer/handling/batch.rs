@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempts, after_handler};
-use super::claim::{Claimed, Claims, claim_next};
+use super::claim::{Claimed, Claims, check_claims, claim_next};
 use super::decider::Decider;
 use super::gate::Gate;
 use super::result::StepResult;
@@ -22,7 +22,7 @@ use crate::consumer::handle_error::HandleError;
 use crate::consumer::outcome::Outcome;
 use crate::consumer::watchdog::connections::Connections;
 use crate::consumer::watchdog::loan::Loan;
-use crate::consumer::watchdog::transaction::State;
+use crate::consumer::watchdog::transaction::{State, Transaction};
 use crate::inbox::Verdict;
 
 /// For how long batches take turns after one of them had a conflict. Concurrent batches that update the same rows
@@ -148,6 +148,7 @@ impl Batcher {
             }
             return Err(transaction.fail(error).await);
         }
+        let mut fetched = 0;
         for (index, delivery) in batch.iter_mut().enumerate() {
             let event = &delivery.job.event;
             if draining.load(Ordering::Relaxed) || (index > 0 && started.elapsed() >= limit) {
@@ -159,13 +160,10 @@ impl Batcher {
             }
             if index > 0 {
                 delivery.batchable = false;
+                fetched += 1;
                 claimed = match timeout(self.claims.claim_wait(), claim_next(&mut transaction)).await? {
                     Ok(next) => next,
-                    Err(error) if is_guard_error(&*error) => {
-                        let state = timeout(limit, transaction.roll_back_guarded()).await?;
-                        return Ok(Some((HandleError::transient(error), state)));
-                    }
-                    Err(error) => return Err(transaction.fail(error).await),
+                    Err(error) => return self.roll_back(transaction, error).await.map(Some),
                 };
             }
             let Claimed::Verdict(verdict) = claimed else {
@@ -184,6 +182,9 @@ impl Batcher {
                 return Ok(Some((error, timeout(limit, transaction.roll_back_guarded()).await?)));
             }
         }
+        if let Err(error) = check_claims(&mut transaction, fetched).await {
+            return self.roll_back(transaction, error).await.map(Some);
+        }
         match transaction.commit_guarded().await {
             Ok(()) => Ok(None),
             Err((error, state)) if is_guard_error(&*error) && outcomes.last() == Some(&Outcome::Process) => {
@@ -191,6 +192,19 @@ impl Batcher {
             }
             Err((error, _)) => Err(error),
         }
+    }
+
+    /// Rolls back because a statement after a handler has failed. Returns that handler's failure if it is the cause.
+    async fn roll_back(
+        &self,
+        transaction: Transaction<'_>,
+        error: BoxError,
+    ) -> Result<(HandleError, State), BoxError> {
+        if !is_guard_error(&*error) {
+            return Err(transaction.fail(error).await);
+        }
+        let state = timeout(self.settings.handle_limit, transaction.roll_back_guarded()).await?;
+        Ok((HandleError::transient(error), state))
     }
 
     fn take_turns(&self) {

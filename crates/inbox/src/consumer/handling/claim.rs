@@ -19,6 +19,10 @@ use crate::inbox::{CLAIM, Inbox, Parameters, Verdict, content_sha256};
 /// The parameters are those of [`CLAIM`], followed by the number of a deferred message.
 const CLAIM_IN_ORDER: &str = "select postrider.inbox_claim_in_order($1, $2, $3, null, $4, $5, $6, $7, $8)";
 
+/// Adds one character to a setting for each claim. A rollback to a savepoint undoes that together with the claim.
+const COUNT_CLAIM: &str =
+    "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''";
+
 /// The identity under which a message is claimed.
 #[derive(Debug, Default)]
 pub(crate) struct Claim<'a> {
@@ -146,7 +150,8 @@ impl Claims {
         let call = format!(
             "declare postrider_claims no scroll cursor for
             select postrider.{function}($1, id, source, null, aggregate, seq, $2, hash)
-            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)"
+            from unnest($3, $4, $5, $6, $7) as message (id, source, aggregate, seq, hash)
+            where {COUNT_CLAIM}"
         );
         let (ids, sources): (Vec<_>, Vec<_>) = claims.iter().map(|it| (it.id, it.source)).unzip();
         let (aggregates, seqs): (Vec<_>, Vec<_>) =
@@ -207,4 +212,19 @@ impl<'a> Claim<'a> {
 /// consumer's transaction, so the claim fails if a handler has ended that.
 pub(crate) async fn claim_next(transaction: &mut Transaction<'_>) -> Result<Claimed, BoxError> {
     Ok(Claimed::parse(&transaction.execute("fetch postrider_claims").await?.unwrap_or_default())?)
+}
+
+/// Fails if one of the `fetched` claims has been undone. That happens when a handler rolls back to a savepoint that an
+/// earlier handler has left, as sqlx does if the commit of a nested transaction is cancelled.
+///
+/// The check passes if a handler has ended the whole transaction, because the guard reports that.
+pub(crate) async fn check_claims(transaction: &mut Transaction<'_>, fetched: usize) -> Result<(), BoxError> {
+    if fetched == 0 {
+        return Ok(());
+    }
+    let check = format!(
+        "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
+        from pg_cursors where name = 'postrider_claims' and length(current_setting('postrider.claims', true)) <> {fetched}"
+    );
+    transaction.execute(&check).await.map(drop)
 }

@@ -121,6 +121,7 @@ side_by_side! {
     workers::real_conflicts_cost_no_attempt,
     workers::workers_and_batches_share_one_backoff_in_an_outage,
     workers::a_shutdown_does_not_wait_for_the_rest_of_a_batch,
+    workers::a_rollback_to_the_savepoint_of_another_handler_loses_no_message,
     workers::aggregates_run_concurrently_and_batches_share_a_transaction,
 }
 

@@ -218,3 +218,26 @@ pub(super) async fn aggregates_run_concurrently_and_batches_share_a_transaction(
     assert_eq!(env.text(largest).await?, "true");
     Ok(())
 }
+
+/// The handlers of a batch share their savepoints, so such a rollback also undoes the messages in between.
+pub(super) async fn a_rollback_to_the_savepoint_of_another_handler_loses_no_message(
+    subject: Subject,
+) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let subject = Subject { mode: Mode { batch_size: 4, defers: false, ..subject.mode }, ..subject };
+    let _consumer =
+        subject.start_with(&env, |it| (it.workers, it.prefetch, it.batch_wait) = (1, 8, LIMIT)).await?;
+    let query = |id: &str, statement: &str| Message { body: statement.into(), ..typed(id, "query") };
+    // The rollback is followed by another claim, or by the commit.
+    for position in [2, 3] {
+        let mut batch = vec![query("a", "savepoint step"), message("b"), message("c")];
+        batch.insert(position, query("stray", "rollback to savepoint step"));
+        env.send(batch).await?;
+        // On its own, the message fails because it has no such savepoint.
+        env.expect_parked("stray", "exhausted").await?;
+        env.wait_handled(3).await?;
+        assert_eq!(env.text("select string_agg(id, ' ' order by position) from handled").await?, "a b c");
+        env.reset().await?;
+    }
+    Ok(())
+}

@@ -103,6 +103,10 @@ export function claimStatement(claim: Claim, from = ANY_ISOLATION): Statement {
   return [`select ${call} as verdict from ${from}`, taken ? [...values, taken] : values];
 }
 
+/** Adds one character to a setting for each claim. A rollback to a savepoint undoes both. */
+const COUNT_CLAIM =
+  "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''";
+
 /** Prepares the claims of one consumer. Each is made only when it is fetched from `postrider_claims`. */
 export function declareClaims(claims: Claim[]): Statement {
   const first = claims[0] as Claim;
@@ -111,8 +115,21 @@ export function declareClaims(claims: Claim[]): Statement {
     `declare postrider_claims no scroll cursor for
      select ${claimFunction(first)}($1::text, id, $2::text, null, aggregate, seq, ${first.startAtOne},
        decode(hash, 'hex')) as verdict
-     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)`,
+     from json_to_recordset($3::text::json) as message (id text, hash text, aggregate text, seq bigint)
+     where ${COUNT_CLAIM}`,
     [first.consumer, first.source, JSON.stringify(rows)],
+  ];
+}
+
+/**
+ * Fails if a handler has undone a claim, by rolling back to a savepoint of an earlier handler. The check passes if a
+ * handler has ended the whole transaction, because the guard reports that.
+ */
+export function checkClaims(fetched: number): Statement {
+  return [
+    `select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text
+     from pg_cursors where name = 'postrider_claims'
+     and length(current_setting('postrider.claims', true)) <> ${fetched}`,
   ];
 }
 

@@ -5,7 +5,7 @@ import { fetch, Pipelined, type Queryable } from '../database/sql';
 import { describeFailure, PoisonError, sqlstate } from '../model/errors';
 import type { Outcome } from '../model/message';
 import type { Watch } from '../watchdog/watch';
-import { type Claim, declareClaims } from './claims';
+import { type Claim, checkClaims, declareClaims } from './claims';
 import type { Job } from './job';
 import type { Result } from './result';
 
@@ -84,12 +84,14 @@ export async function handleAll(
 ): Promise<void> {
   const sql = watch.sql as Queryable;
   let inHandler = false;
+  let fetched = 0;
   try {
     for (const job of jobs.slice(0, 1 + (await prepareClaims(watch, jobs.slice(1), claimOf, record)))) {
       if (job !== jobs[0]) {
         if (signal?.aborted) break;
         job.tried = true;
         const verdict = await watch.fetch([CLAIM_NEXT]);
+        fetched += 1;
         if (verdict === 'early' || verdict === 'mismatch' || verdict === 'defer') break;
         record.claimed.push([job, { kind: verdict as Outcome }]);
       }
@@ -100,6 +102,7 @@ export async function handleAll(
         if (record.suspect === 'database') record.suspect = 'handler';
       }
     }
+    if (fetched > 0) await watch.fetch(checkClaims(fetched));
     watch.proceed('commit');
     await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : watch.fetch([RELEASE_GUARD]));
   } catch (cause) {

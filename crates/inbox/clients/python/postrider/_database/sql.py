@@ -42,6 +42,11 @@ ANY_ISOLATION = "set_config('postrider.any_isolation', 'on', true)"
 #: Like the guard, the cursor exists only in the library's transaction, so this claim cannot commit by itself.
 CLAIM_NEXT = "fetch postrider_claims"
 
+#: Adds one character to a setting for each claim. A rollback to a savepoint undoes both.
+_COUNT_CLAIM = (
+    "set_config('postrider.claims', concat(current_setting('postrider.claims', true), '.'), true) <> ''"
+)
+
 _START = "concat_ws(' ', verdict, attempts, extract(epoch from first_failed_at)::bigint, last_error)"
 
 COMPLETE = "select postrider.inbox_complete(%s, %s, %s, %s, source => %s)"
@@ -116,8 +121,21 @@ def declare_claims(inbox: Inbox, claims: Sequence[Claim]) -> Statement:
     return (
         "declare postrider_claims no scroll cursor for"
         f" select {_claim_function(claims[0])}(%s, id, %s, null, aggregate, seq, %s, decode(hash, 'hex'))"
-        " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)",
+        " from json_to_recordset(%s::text::json) as message (id text, aggregate text, seq bigint, hash text)"
+        f" where {_COUNT_CLAIM}",
         [inbox.consumer, inbox.source, inbox.start_at_one, json.dumps(rows, ensure_ascii=False)],
+    )
+
+
+def check_claims(fetched: int) -> str:
+    """Fails if a handler has undone a claim, by rolling back to a savepoint of an earlier handler.
+
+    The check passes if a handler has ended the whole transaction, because the guard reports that.
+    """
+    return (
+        "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text"
+        " from pg_cursors where name = 'postrider_claims'"
+        f" and length(current_setting('postrider.claims', true)) <> {fetched}"
     )
 
 

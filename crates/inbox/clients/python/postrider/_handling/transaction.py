@@ -81,7 +81,7 @@ async def handle_all(
     done until then is committed. After a handler's failure, this sets `record.failure` and raises
     `RollbackError`.
     """
-    in_handler = False
+    in_handler, fetched = False, 0
     try:
         for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, in_order)]:
             if job is not jobs[0]:
@@ -89,6 +89,7 @@ async def handle_all(
                     break
                 job.tried = True
                 verdict = await watch.fetch(sql.CLAIM_NEXT, ())
+                fetched += 1
                 if verdict in ("early", "mismatch", "defer"):
                     break
                 record.claimed.append((job, Result(verdict)))
@@ -106,6 +107,8 @@ async def handle_all(
                 in_handler = False
                 if record.suspect == "database":
                     record.suspect = "handler"
+        if fetched:
+            await watch.fetch(sql.check_claims(fetched), ())
         watch.begin("commit")
         commits = getattr(watch.transaction, "_accepts_commit", False)
         await watch.fetch(sql.RELEASE_GUARD_AND_COMMIT if commits else sql.RELEASE_GUARD, ())

@@ -9,18 +9,22 @@ use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use futures_util::FutureExt as _;
 use postrider_inbox::consumer::{Event, HandleError};
 use tokio::time::{sleep, timeout};
 
 use super::sqlx::postgres::PgPoolOptions;
 use super::sqlx::{self, Acquire as _, Executor as _, PgPool, PgTransaction, Row as _};
 use super::{HandleSqlx, consumer};
-use crate::consumer::fixture::{Running, TestEnv, message, sequenced};
+use crate::consumer::fixture::{LIMIT, Running, TestEnv, message, sequenced};
 
 const TABLES: &str =
     "create table requests (at timestamptz default now()); create table stock as select 0 as count";
 const RESERVE: &str = "update stock set count = count + 1";
 const HANDLED: &str = "select count(*) from handled";
+const UNFINISHED: &str =
+    "select coalesce(json_agg(i)::text, 'none that the inbox knows') from postrider.inbox i
+    where message_id not in (select id from handled)";
 const STEP_LIMIT: Duration = Duration::from_millis(20);
 
 /// The type of a message selects what its first three attempts do.
@@ -55,6 +59,10 @@ impl HandleSqlx for Handler {
                     return Err(HandleError::transient("a step was cancelled"));
                 }
             }
+            // sqlx rolls back to the savepoint, but does not release it.
+            "undone step" => transaction.begin().await?.rollback().await?,
+            // sqlx rolls back to the savepoint that it has just released, or to an earlier one of the same name.
+            "cancelled commit" => drop(transaction.begin().await?.commit().now_or_never()),
             "write outside" => {
                 drop(transaction.execute("select 1 / 0").await);
                 drop(transaction.begin().await);
@@ -152,11 +160,25 @@ async fn handlers_that_are_cancelled_at_random_take_effect_once() -> Result<()> 
             sleep(Duration::from_millis(fastrand::u64(..300))).await;
         }
         let running = Running::start(consumer(&env, &pool, Arc::clone(&handler)));
-        env.wait_number("select count(distinct id) from handled", MESSAGES).await?;
+        let waited = env.wait_number("select count(distinct id) from handled", MESSAGES).await;
+        let unfinished: String = env.sql.query_one(UNFINISHED, &[]).await?.get(0);
+        waited.with_context(|| {
+            format!("{:?}, and these messages had no effect: {unfinished}", running.counts())
+        })?;
         running.stop().await.map(drop)
     };
     with_neighbour(&env, &pool, test).await?;
     assert_eq!(env.number(HANDLED).await?, MESSAGES);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cancelled_nested_commit_loses_no_message_of_its_batch() -> Result<()> {
+    let (env, pool) = prepare("neighbour savepoint", 2).await?;
+    env.publish(["undone step", "good", "cancelled commit"].map(|kind| message(kind, kind)).into()).await?;
+    let running = Running::start(consumer(&env, &pool, Handler::default()).batches(3, LIMIT));
+    running.wait("all messages", |counts| counts.handled + counts.parked == 3).await?;
+    assert_eq!(env.number(HANDLED).await?, 3);
     Ok(())
 }
 

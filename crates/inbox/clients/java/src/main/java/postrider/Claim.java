@@ -99,8 +99,21 @@ record Claim(Inbox inbox, String source, String id, String aggregate, Object seq
         var first = claims.get(0);
         return new Query("declare postrider_claims no scroll cursor for"
                 + " select " + first.function() + "(?, id, ?, null, aggregate, seq, ?, decode(hash, 'hex'))"
-                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)",
+                + " from json_to_recordset(?) as message (id text, aggregate text, seq bigint, hash text)"
+                // Each claim adds one character to a setting. A rollback to a savepoint undoes both.
+                + " where set_config('postrider.claims',"
+                + " concat(current_setting('postrider.claims', true), '.'), true) <> ''",
                 first.inbox.consumer(), first.source, first.inbox.startAtOne(), Json.write(rows.toList()));
+    }
+
+    /**
+     * Returns a statement that fails if a handler has undone a claim, by rolling back to a savepoint of an earlier
+     * handler. The check passes if a handler has ended the whole transaction, because the guard reports that.
+     */
+    static String check(int fetched) {
+        return "select count(current_setting('postrider: a handler has rolled back the claim of a message'))::text"
+                + " from pg_cursors where name = 'postrider_claims'"
+                + " and length(current_setting('postrider.claims', true)) <> " + fetched;
     }
 
     private String function() {

@@ -42,10 +42,13 @@ final class Progress {
     /** The job whose handler has failed, or null. */
     JobResult failure;
     Suspect suspect = Suspect.DATABASE;
+    /** How many claims have been fetched from the batch's cursor. */
+    private int fetched;
 
     /** Records the first claim. An implementation of {@link Transactions} may repeat the transaction by itself. */
     void start(String verdict) {
         verdicts.clear();
+        fetched = 0;
         failure = null;
         suspect = Suspect.DATABASE;
         verdicts.add(Verdict.parse(verdict));
@@ -86,6 +89,9 @@ final class Progress {
                 }
                 watch.begin(Phase.LIBRARY);
             }
+            if (fetched > 0) {
+                execute(database, Claim.check(fetched));
+            }
             watch.begin(Phase.COMMIT);
             // The driver sends nothing for the pool's own commit() if the transaction has already ended.
             execute(database, transactions instanceof Pool ? RELEASE_GUARD + "; commit" : RELEASE_GUARD);
@@ -125,6 +131,7 @@ final class Progress {
     /** Returns false for a message that must be dealt with on its own. */
     private boolean claimNext(Connection database, Job job) throws SQLException {
         job.tried = true;
+        fetched++;
         try {
             return verdicts.add(Verdict.parse(CLAIM_NEXT.fetch(database)[0]));
         } catch (RejectedException | Claim.MustDefer notNow) {
