@@ -76,6 +76,11 @@ impl Job<'_> {
         self.binary.label(test) + suffix
     }
 
+    /// Whether the job needs the machine to itself.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.tests.iter().any(|test| weekly::is_exclusive(&self.label(test)))
+    }
+
     /// The sum of the tests' typical durations in seconds. It is used only to divide and to order the jobs.
     fn cost(&self) -> usize {
         let per_test = match (self.binary.target.as_str(), self.group) {
@@ -121,7 +126,8 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection, worker
                     (true, true) => selection.weekly,
                 };
                 if applies && in_tier && selection.matches(&label) {
-                    jobs.entry((index, group, faults)).or_insert(job).tests.push(test);
+                    let key = (index, group, faults, weekly::is_exclusive(&label));
+                    jobs.entry(key).or_insert(job).tests.push(test);
                 }
             }
         }
@@ -250,6 +256,28 @@ mod tests {
             );
         }
         assert!(weekly::check_list(&all_labels(&binaries)).is_err());
+    }
+
+    #[test]
+    fn exclusive_tests_get_a_job_of_their_own() {
+        let tests = ["frameworks::celery", "conformance::catching_up::every_loop"];
+        let binaries = [TestBinary {
+            package: "inbox".to_owned(),
+            target: "clients".to_owned(),
+            tests: tests.map(str::to_owned).into(),
+            ..TestBinary::default()
+        }];
+        let selection = Selection {
+            first_tier: false,
+            second_tier: false,
+            weekly: true,
+            repeat_versioned: true,
+            source: Source::Wal,
+            filters: Vec::new(),
+        };
+        let planned: Vec<_> =
+            jobs(&binaries, &selection, 3).into_iter().map(|job| (job.is_exclusive(), job.tests)).collect();
+        assert_eq!(planned, [(false, vec![tests[0]]), (true, vec![tests[1]])]);
     }
 
     #[test]

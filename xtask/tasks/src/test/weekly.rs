@@ -7,6 +7,10 @@
 
 use anyhow::{Result, ensure};
 
+/// These tests run about thirty consumers, and load each according to the speed that it had at the start. Beside other tests,
+/// that speed changes, and the servers of those tests get too little CPU time to start.
+const EXCLUSIVE: &str = "inbox/clients conformance::catching_up::every_";
+
 const WEEKLY: &[&str] = &[
     // These tests run the simulation with more seeds, and the model with more sequences. CI runs a few hundred seeds, one
     // generated sequence, and the recorded sequences whose file names contain "decide", "erase", "mark-" or "timer".
@@ -31,7 +35,7 @@ const WEEKLY: &[&str] = &[
     // This test keeps the database away from a standby and from an idle consumer for 100 seconds. CI does so for 25 seconds.
     "inbox/clients conformance::all::a_long_outage_blocks_no_standby",
     // These tests take every consumer loop and adapter through all faults under traffic. CI spreads the faults over the loops.
-    "inbox/clients conformance::catching_up::every_",
+    EXCLUSIVE,
     // This test takes a node away from the RabbitMQ cluster of several replicas. CI runs the replicas on a single node.
     "inbox/clients conformance::replicas::a_cluster",
     // These tests repeat scenarios in the complement of each loop's mode. CI runs them in one mode for each loop, and runs the
@@ -96,6 +100,11 @@ const WEEKLY: &[&str] = &[
 
 pub(super) fn contains(label: &str) -> bool {
     WEEKLY.iter().any(|entry| matches(entry, label))
+}
+
+/// Whether the test runs after all others have finished.
+pub(super) fn is_exclusive(label: &str) -> bool {
+    matches(EXCLUSIVE, label)
 }
 
 /// Returns an error if an entry matches no label, which happens when a listed test is renamed or removed.

@@ -14,7 +14,8 @@ pub(super) fn count() -> usize {
     pair::turns()
 }
 
-/// Runs `jobs` in their order. One worker first runs the checks that may share the machine with tests.
+/// Runs `jobs` in their order. One worker first runs the checks that may share the machine with tests. Exclusive jobs
+/// run last, one at a time.
 ///
 /// Fault tests write at a fixed rate, so they need more CPU time when they are slowed down. Only every third worker
 /// starts with them, which spreads them over the run.
@@ -24,7 +25,8 @@ pub(super) fn run(
     report: &Report,
     run_checks: impl FnOnce() + Send,
 ) {
-    let queue = Mutex::new(jobs);
+    let (exclusive, concurrent): (Vec<_>, Vec<_>) = jobs.into_iter().partition(Job::is_exclusive);
+    let queue = Mutex::new(concurrent);
     let next = |prefer_faults: bool| {
         let mut queue = queue.lock().expect("the lock is not poisoned");
         let index = queue.iter().position(|job| job.faults == prefer_faults).unwrap_or(0);
@@ -44,4 +46,7 @@ pub(super) fn run(
             scope.spawn(move || work(number % 3 == 2));
         }
     });
+    for job in &exclusive {
+        libtest::run_job(job, shared_pair, report);
+    }
 }
