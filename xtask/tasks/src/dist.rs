@@ -17,8 +17,8 @@ use xtask::workspace;
 use binary::Binary;
 use tools::Tools;
 
-/// The largest allowed size of the stripped binary. The binary has about 19.7 MB, so the limit leaves room for new features.
-/// Its purpose is to catch large accidental additions, such as leftover symbols.
+/// The largest allowed size of the stripped binary. With glibc, the binary has about 21.8 MB.
+/// The purpose of the limit is to catch large accidental additions, such as leftover symbols.
 const BINARY_BYTES_MAX: u64 = 22_000_000;
 
 pub(crate) fn run(root: &Path, arguments: DistArgs) -> Result<()> {
