@@ -28,6 +28,9 @@ Handler = Callable[[Message, Any], object]
 
 _T = TypeVar("_T")
 
+#: The seconds for which `close` waits for a heartbeat. One that is still connecting cannot be interrupted.
+_HEARTBEAT_WAIT = 1
+
 
 class Processor:
     """Handles one message at a time, on its own connection or in the transactions of `database`.
@@ -104,6 +107,7 @@ class Processor:
         """Closes the processor's own connections, which rolls back an open transaction."""
         state = self._state.get()
         state.runner.calls.watchdog.close()
+        state.runner.calls.heartbeats.idle.wait(_HEARTBEAT_WAIT)
         if isinstance(state.database, Pool):
             state.database.close()
 

@@ -1,6 +1,7 @@
 """A processor on each kind of connection, behind one blocking interface."""
 
 import asyncio
+import threading
 import unittest
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +23,7 @@ from postrider import Limits, Message, aio
 KINDS = ("psycopg", "asyncio", "django", "django pool", "sqlalchemy", "asyncpg", "sqlalchemy asyncio")
 # The manual asks for this option, because the library cannot end a blocking ORM's wait for a connection.
 CONNECT_TIMEOUT = {"connect_timeout": "10"}
+_ADDING_ALIAS = threading.Lock()
 
 
 class Subject(ExitStack):
@@ -53,9 +55,7 @@ class Subject(ExitStack):
             default = connections.settings["default"]
             options = default["OPTIONS"] | CONNECT_TIMEOUT | {"port": parsed.port, "sslmode": "disable"}
             options |= {"pool": {"min_size": 3}} if "pool" in self.kind else {}
-            alias = f"{self.kind} subject"
-            connections.settings[alias] = default | {"OPTIONS": options, "NAME": parsed.database}
-            connections[alias] = connections.create_connection(alias)
+            alias = add_alias(default | {"OPTIONS": options, "NAME": parsed.database})
             self.callback(connections[alias].close_pool)
             self.callback(connections.close_all)
             if "pool" in self.kind:
@@ -106,6 +106,10 @@ def for_each(test: unittest.TestCase, check: Callable[[str], None], kinds: Seque
     threads.shutdown(wait=False)
 
 
-# The set of aliases must not change while threads iterate over it.
-for _kind in ("django", "django pool"):
-    connections.settings[f"{_kind} subject"] = connections.settings["default"]
+def add_alias(settings: dict[str, Any]) -> str:
+    """Django keeps one pool for each alias, so subjects that shared an alias could get each other's pools."""
+    alias = str(uuid4())
+    with _ADDING_ALIAS:
+        # This makes a copy, because other threads may be iterating over the aliases.
+        connections.settings = connections.settings | {alias: settings}
+    return alias

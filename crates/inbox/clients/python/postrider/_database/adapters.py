@@ -17,7 +17,7 @@ from psycopg import AsyncConnection, ClientCursor, Connection, Cursor
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from . import current, errors, sql
+from . import current, drivers, errors, sql
 from . import url as urls
 
 
@@ -195,9 +195,11 @@ class Pool:
         self._conninfo = urls.conninfo(url)
         self._open: set[Connection[Any]] = set()
         self._idle: list[Connection[Any]] = []
+        self._times_closed = 0
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
+        times_closed = self._times_closed
         try:
             connection = self._idle.pop()
         except IndexError:
@@ -218,6 +220,8 @@ class Pool:
             current.attach(None)
             if connection.pgconn.transaction_status == TransactionStatus.IDLE and not current.is_aborted():
                 self._idle.append(connection)
+                if times_closed != self._times_closed:
+                    self._close_idle()
             else:
                 self._open.discard(connection)
                 connection.close()
@@ -234,6 +238,11 @@ class Pool:
                 connection.close()
 
     def close(self) -> None:
-        connections, self._open, self._idle = self._open, set(), []
-        for connection in list(connections):
-            connection.close()
+        """Closes the idle connections, and makes the others fail so that their own threads close them.
+
+        Closing a connection that another thread is using would free memory that libpq still needs.
+        """
+        self._times_closed += 1
+        self._close_idle()
+        for connection in list(self._open):
+            drivers.shut_down(connection)

@@ -5,6 +5,7 @@ Both leave a role that the application has assumed, because that can neither see
 """
 
 import json
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -81,14 +82,14 @@ class Heartbeats:
         self._send = send
         self._fallbacks = fallbacks
         self._runtime = runtime
+        #: Set while no heartbeat is using the database.
+        self.idle = threading.Event()
+        self.idle.set()
 
     async def run(self) -> None:
         """Runs in the background for as long as a transaction is slow or has been abandoned."""
-        watchdog = self._watchdog
         try:
-            while watchdog.slow() or watchdog.abandoned:
-                if await self._observe():
-                    await self.look_for_frozen()
+            while await self._send_if_needed():
                 await self._runtime.pause(INTERVAL)
         finally:
             self._runtime.release()
@@ -106,6 +107,17 @@ class Heartbeats:
                 log.warning("terminated %s database sessions of a frozen consumer", ended)
         except Exception as error:
             log.warning("cannot check for frozen consumers: %s", errors.explain(error))
+
+    async def _send_if_needed(self) -> bool:
+        # This precedes the decision, so that a thread that closes the processor cannot miss a heartbeat.
+        self.idle.clear()
+        try:
+            is_needed = bool(self._watchdog.slow() or self._watchdog.abandoned)
+            if is_needed and await self._observe():
+                await self.look_for_frozen()
+            return is_needed
+        finally:
+            self.idle.set()
 
     async def _observe(self) -> bool:
         """Tells each slow transaction what its session is doing. Returns whether the server has answered."""
