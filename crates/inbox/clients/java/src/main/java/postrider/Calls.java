@@ -97,6 +97,10 @@ final class Calls {
 
     void close() {
         watchdog.heartbeats.close();
+        closeOwnConnections();
+    }
+
+    void closeOwnConnections() {
         if (transactions instanceof Pool pool) {
             pool.close();
         }

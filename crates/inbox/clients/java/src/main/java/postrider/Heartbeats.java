@@ -10,6 +10,7 @@ import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicInteger;
 import postrider.Judge.Seen;
 
 /**
@@ -27,6 +28,7 @@ final class Heartbeats {
     private final Calls calls;
     private final Set<Watch> open;
     private final Set<Integer> abandoned = ConcurrentHashMap.newKeySet();
+    private final AtomicInteger timesClosed = new AtomicInteger();
     private volatile boolean isSending;
     private volatile long due = System.nanoTime();
 
@@ -49,14 +51,16 @@ final class Heartbeats {
     /** Makes no further try for the abandoned sessions. Other processes take them for frozen ones. */
     void close() {
         abandoned.clear();
+        timesClosed.incrementAndGet();
     }
 
     /** Starts a heartbeat in the background if it is time. Returns whether any are needed. */
     boolean sendIfDue() {
+        int closedBefore = timesClosed.get();
         boolean isNeeded = !abandoned.isEmpty() || !slow().isEmpty();
         if (isNeeded && !isSending && System.nanoTime() - due >= 0) {
             isSending = true;
-            Background.THREADS.execute(this::send);
+            Background.THREADS.execute(() -> send(closedBefore));
         }
         return isNeeded;
     }
@@ -79,7 +83,7 @@ final class Heartbeats {
         }
     }
 
-    private void send() {
+    private void send(int closedBefore) {
         try {
             if (observe()) {
                 terminate();
@@ -87,6 +91,10 @@ final class Heartbeats {
         } finally {
             due = System.nanoTime() + INTERVAL;
             isSending = false;
+            // The processor has been closed meanwhile, so nothing else would close this heartbeat's connection.
+            if (timesClosed.get() != closedBefore) {
+                calls.closeOwnConnections();
+            }
         }
     }
 

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.zaxxer.hikari.HikariDataSource;
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.UUID;
@@ -18,6 +19,7 @@ import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.parallel.Execution;
 import org.junit.jupiter.api.parallel.ExecutionMode;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -150,6 +152,31 @@ class DeadlinesTest {
             consumer.stop();
         });
         assertEquals(1, calls.get());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aHeartbeatThatOutlastsItsProcessorClosesItsConnection() throws Exception {
+        var caller = Thread.currentThread();
+        var ofHeartbeat = new CompletableFuture<Connection>();
+        var closed = new CompletableFuture<Void>();
+        var source = new DelegatingDataSource(proxy.source) {
+            @Override
+            public Connection getConnection() throws SQLException {
+                var connection = super.getConnection();
+                if (Thread.currentThread() != caller) {
+                    ofHeartbeat.complete(connection);
+                    closed.join();
+                }
+                return connection;
+            }
+        };
+        expectCalls(1, new Processor(new Inbox("deadlines"), source), (message, database) -> ofHeartbeat.get());
+        closed.complete(null);
+        for (int tries = 0; tries < 600 && !ofHeartbeat.get().isClosed(); tries++) {
+            Thread.sleep(100);
+        }
+        assertTrue(ofHeartbeat.get().isClosed());
     }
 
     @Test
