@@ -24,6 +24,7 @@ pub(crate) enum Release {
     V0_5,
     V0_6,
     V0_7,
+    V0_8,
 }
 
 impl Release {
@@ -33,6 +34,7 @@ impl Release {
             Self::V0_5 => "0867ab51",
             Self::V0_6 => "f2b0323f",
             Self::V0_7 => "98137d34",
+            Self::V0_8 => "9108245c",
         }
     }
 }
@@ -151,7 +153,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 4] = [const { OnceCell::const_new() }; 4];
+        static CHECKOUTS: [OnceCell<PathBuf>; 5] = [const { OnceCell::const_new() }; 5];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;
