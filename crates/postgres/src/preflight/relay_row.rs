@@ -36,6 +36,9 @@ pub(crate) fn acknowledged_in_row(row: &str) -> String {
 pub(crate) const COMMITS_LOCALLY: &str = "set_config('synchronous_commit', 'local', true) is not null";
 
 /// An SQL expression for the position that a running or killed relay last stored for the row `r`, on any schema.
+///
+/// Releases 0.1 to 0.3 do not write `postrider.acknowledgement`, but each of them changes `delivered_lsn` when it starts.
+/// A row of that table is therefore valid only while `delivered_lsn` is unchanged.
 pub(crate) fn acknowledged(admin: &Admin) -> String {
     acknowledged_with(admin, "to_jsonb(r)")
 }
