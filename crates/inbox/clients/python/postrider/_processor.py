@@ -194,12 +194,11 @@ class _Threads(Runtime):
 
 
 def _as_async(handler: Handler) -> AnyHandler:
-    async def call(message: Message, argument: object) -> None:
+    async def call(message: Message, argument: object) -> object:
         result = handler(message, argument)
         if inspect.isawaitable(result):
             raise TypeError("the handler is asynchronous and did not run: use postrider.aio")
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise TypeError("the handler returned a generator, which did not run: remove the yield")
+        return result
 
     return call
 

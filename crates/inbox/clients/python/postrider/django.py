@@ -58,6 +58,11 @@ class Transaction:
             connection.on_commit(partial(_run_hooks, hooks))
 
 
+def _confirm_commit(connection: Any) -> None:
+    ask = Transaction(connection).fetch
+    current.confirm_commit(ask, atomic(connection.alias)(ask))
+
+
 def _run_hooks(hooks: list[tuple[Any, ...]]) -> None:
     """Runs one handler's `on_commit` hooks as Django does. An error does not affect other messages."""
     for _, hook, *robust in hooks:
@@ -88,10 +93,13 @@ class Database:
                 f"atomic() would never commit: turn AUTOCOMMIT on for the alias {self._alias!r}"
             )
         self._recycle()
-        driver, is_standby = None, False
+        driver, is_standby, is_in_test = None, False, connection.in_atomic_block
         try:
             with atomic(self._alias, durable=True):
                 current.attach(driver := connection.connection)
+                if not is_in_test:
+                    # This is the first hook, so its error keeps Django from running the others.
+                    connection.on_commit(partial(_confirm_commit, connection))
                 yield Transaction(connection)
         except Error as error:
             is_standby = errors.is_from_standby(error)
@@ -100,6 +108,8 @@ class Database:
             current.attach(None)
             if is_standby or current.is_aborted() or (driver is not None and driver.closed):
                 _discard_all(connection)
+            elif current.has_failed_handler() and not is_in_test:
+                _close(connection)
             self._recycle()
 
     def release(self) -> None:
@@ -144,6 +154,11 @@ def _drop_outdated(connection: Any) -> None:
         getattr(connection, "_connection_pools", {}).pop(alias, None)
     if owner != process:
         connection.connection = None  # Closing it would end the parent's session.
-    elif seen != failovers and connection.connection is not None:
+    elif seen != failovers:
+        _close(connection)
+
+
+def _close(connection: Any) -> None:
+    if connection.connection is not None:
         connection.connection.close()  # A pool would otherwise keep it.
         connection.close()

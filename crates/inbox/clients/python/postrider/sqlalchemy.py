@@ -2,8 +2,8 @@
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from functools import lru_cache
+from contextlib import closing, contextmanager
+from functools import lru_cache, partial
 from threading import get_ident
 from typing import Any, ClassVar, NoReturn, cast
 from weakref import WeakKeyDictionary
@@ -89,8 +89,13 @@ class Database:
             _require_transactions(connection)
             transaction = Transaction(connection, self._sessions)
             transaction._waiting = []
-            with connection.begin():
-                yield transaction
+            try:
+                with connection.begin():
+                    yield transaction
+            finally:
+                if current.has_failed_handler():
+                    connection.invalidate()
+            _confirm_commit(connection)
             _after_commit(connection, transaction._waiting)
 
     def release(self) -> None:
@@ -205,6 +210,29 @@ def _keep_on_connection(session: Session) -> None:
 
 def _refuse(*_: object, **__: object) -> NoReturn:
     raise InvalidRequestError(ATTEMPT_ENDED)
+
+
+def _confirm_commit(connection: Connection) -> None:
+    current.confirm_commit(partial(_ask_driver, connection), Transaction(connection).fetch)
+
+
+def _ask_driver(connection: Connection, query: str, parameters: Sequence[object]) -> object:
+    """Runs a query with one parameter. SQLAlchemy would spend two more round trips on a transaction."""
+    driver: Any = connection.connection.dbapi_connection
+    placeholder = "$1" if connection.dialect.paramstyle == "numeric_dollar" else "%s"
+    try:
+        driver.autocommit = True
+    except Exception:  # A test has disabled commits, so its transaction is still open.
+        return Transaction(connection).fetch(query, parameters)
+    try:
+        with closing(driver.cursor()) as cursor:
+            cursor.execute(query % placeholder, tuple(parameters))
+            value = cursor.fetchone()[0]
+        driver.autocommit = False
+    except BaseException:
+        connection.invalidate()
+        raise
+    return value
 
 
 def _after_commit(_: Connection, sessions: list[_LentSession]) -> None:

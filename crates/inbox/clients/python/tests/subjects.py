@@ -55,7 +55,7 @@ class Subject(ExitStack):
             default = connections.settings["default"]
             options = default["OPTIONS"] | CONNECT_TIMEOUT | {"port": parsed.port, "sslmode": "disable"}
             options |= {"pool": {"min_size": 3}} if "pool" in self.kind else {}
-            alias = add_alias(default | {"OPTIONS": options, "NAME": parsed.database})
+            self.alias = alias = add_alias(default | {"OPTIONS": options, "NAME": parsed.database})
             self.callback(connections[alias].close_pool)
             self.callback(connections.close_all)
             if "pool" in self.kind:

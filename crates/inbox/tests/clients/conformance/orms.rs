@@ -5,7 +5,7 @@ use testenv::{Link, Protocol};
 
 use super::round_trips;
 use crate::adapters::Adapter;
-use crate::env::{TestEnv, message};
+use crate::env::{TestEnv, alone, message};
 use crate::project::{Example, Language, Project, run};
 
 /// Makes the handler fail twice after it has written through the ORM, and then meet a serialization failure.
@@ -36,13 +36,14 @@ macro_rules! orms {
 }
 
 // The number is that of the requests for one message. The ORM itself needs BEGIN, COMMIT and the handler's
-// statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds two requests.
+// statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds three requests.
+// GORM needs two more, because its adapter belongs to the application, and the commit is proven in a transaction.
 // SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
 // The Java examples have no pool, and their driver sends a request for each new connection.
 orms! {
-    django: 6;
-    sqlalchemy: 11;
-    sqlalchemy_asyncio: 8;
+    django: 7;
+    sqlalchemy: 12;
+    sqlalchemy_asyncio: 9;
     prisma: 6;
     drizzle: 6;
     gorm: 6;
@@ -60,6 +61,26 @@ async fn check(name: &str, requests: usize) -> Result<()> {
     if adapter.language == Language::TypeScript {
         check_typescript_adapter(&project, name).await?;
     }
+    Ok(())
+}
+
+/// Every tenth handler fails once while it iterates over a server-side cursor, which the garbage collector closes later.
+#[tokio::test]
+async fn django_loses_nothing_to_the_cursors_of_failed_handlers() -> Result<()> {
+    const MESSAGES: usize = 5000;
+    let project = Adapter::parse("django")?.project().await?;
+    let env = TestEnv::for_examples(&[]).await?;
+    let kind = |id: usize| if id.is_multiple_of(10) { "fails_once" } else { "healthy" };
+    env.send((0..MESSAGES).map(|id| alone(&id.to_string(), kind(id), ""))).await?;
+    let program = project.program(r#".venv/bin/python "$CLIENTS/python/tests/iterating_consumer.py""#);
+    let mut consumer = env.start_example(program, &env.database_url())?;
+    for count in (250..=MESSAGES).step_by(250) {
+        env.wait_handled(count).await?;
+    }
+    consumer.stop().await?;
+    // A position is skipped if a handler that has succeeded is rolled back.
+    let totals = env.text("select concat_ws(' ', count(distinct id), max(position)) from handled").await?;
+    assert_eq!(totals, format!("{MESSAGES} {MESSAGES}"));
     Ok(())
 }
 

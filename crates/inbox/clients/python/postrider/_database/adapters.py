@@ -113,6 +113,11 @@ class Lent:
     def __del__(self, *_: object, **__: object) -> None:
         """The connection stays open, so psycopg's warning about that does not apply."""
 
+    def _take_back(self) -> None:
+        self._returned = True
+        # The garbage collector can close a cursor on a thread that is holding the real connection's lock.
+        drivers.replace_lock(self)
+
     def wait(self, *arguments: Any, **options: Any) -> Any:
         if self._returned:
             raise psycopg.InterfaceError(ATTEMPT_ENDED)
@@ -164,7 +169,7 @@ class _Pipelined(_Borrowed):
         try:
             yield lent
         finally:
-            lent._returned = True
+            lent._take_back()
 
 
 def fetch_at_once(
@@ -213,7 +218,7 @@ class Pool:
         except Exception as error:
             if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
                 connection.close()  # After a failover, the same address may lead to another server.
-            else:
+            elif not connection.closed:
                 connection.rollback()
             raise
         finally:

@@ -5,11 +5,15 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
 
+from .proof import Ask
+
 
 class Watched(Protocol):
     driver: Any
     is_aborted: bool
+    has_failed_handler: bool
 
+    def confirm_commit(self, ask: Ask, ask_in_transaction: Ask) -> None: ...
     def enter_hooks(self) -> None: ...
     def leave_hooks(self) -> None: ...
 
@@ -27,6 +31,25 @@ def attach(driver: object) -> None:
 def is_aborted() -> bool:
     watch = watched.get()
     return watch is not None and watch.is_aborted
+
+
+def has_failed_handler() -> bool:
+    """Whether an ORM's adapter must close its connection after the rollback.
+
+    The handler's error keeps its variables alive, including cursors and generators. When they are collected,
+    they would use the connection in the middle of another transaction.
+    """
+    watch = watched.get()
+    return watch is not None and watch.has_failed_handler
+
+
+def confirm_commit(ask: Ask, ask_in_transaction: Ask) -> None:
+    """Raises unless the server has committed. An adapter calls this before it runs the application's hooks.
+
+    If it does not, the library asks in a further transaction.
+    """
+    if watch := watched.get():
+        watch.confirm_commit(ask, ask_in_transaction)
 
 
 @contextmanager

@@ -33,7 +33,6 @@ GUARD = [
 ]
 CHECK_GUARD = "move 0 in postrider_guard"
 RELEASE_GUARD = "close postrider_guard"
-RELEASE_GUARD_AND_COMMIT = "close postrider_guard; commit"
 EXAMINE = "rollback to savepoint postrider_guard"
 
 #: A claim that selects from this is allowed at every isolation level.

@@ -6,6 +6,7 @@ from contextlib import suppress
 from uuid import uuid4
 
 from .._database import errors, sql
+from .._database.proof import RolledBackError, UnknownOutcomeError
 from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe
 from .._telemetry.log import log
 from .._watchdog.calls import LOCK_WAIT, Calls
@@ -19,8 +20,6 @@ from .transaction import AnyHandler, Record, RollbackError, handle_all
 
 #: For how many seconds batches take turns after one of them had a conflict.
 _TURNS = 30
-#: The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
-_INTERFERENCE = ("55P03", "57014", "42P07")
 
 _READ_ONLY_ROLE = "select current_setting('default_transaction_read_only')::boolean"
 
@@ -121,7 +120,8 @@ class Attempt:
             if await self._transact(first, claim, record, work, take_turn):
                 return record.claimed
         except Exception as error:
-            if isinstance(error, DeadlineError) and not (record.was_ended or record.exit):
+            is_outage = isinstance(error, DeadlineError | CrowdedError | UnknownOutcomeError)
+            if is_outage and not (record.failed_by_itself or record.was_ended or record.exit):
                 raise
             if record.failure is None:
                 match record.suspect:
@@ -130,15 +130,15 @@ class Attempt:
                     case "batch":
                         self._split(describe(error), errors.is_conflict(error))
                     case "handler":
-                        record.fail(first, error, "lost" if errors.is_connection_error(error) else "open")
+                        is_lost = errors.is_connection_error(error) and not isinstance(error, RolledBackError)
+                        record.fail(first, error, "lost" if is_lost else "open")
         if record.exit:
             return [record.exit]
         # A handler can give up because the loop is stopping.
         if record.failure is None or (is_stopping() and not record.was_ended):
             return []
-        job, result = record.failure
-        if job is not first and result.kind == "failed" and errors.sqlstate(result.error) in _INTERFERENCE:
-            self._split(result.text, is_conflict=False)
+        if not record.failure_counts:
+            self._split(record.failure[1].text, is_conflict=False)
             return []
         return [record.failure]
 
@@ -168,7 +168,7 @@ class Attempt:
         calls, fallbacks = self._calls, self._calls.fallbacks
         read_committed, limits = fallbacks.read_committed, limits or calls.limits
         try:
-            async with calls.watchdog.transaction() as watch:
+            async with calls.transaction() as watch:
                 # Such a driver needs a round trip for each statement of the setup.
                 record.one_call = getattr(watch.transaction, "_single_statements", False) and not (
                     fallbacks.avoid_one_call or fallbacks.read_only_role or read_committed or take_turn
@@ -179,7 +179,7 @@ class Attempt:
                     turn = [sql.take_turn(self._inbox)] if take_turn else []
                     source = sql.ANY_ISOLATION
                     setup = sql.setup(limits, watch.number, read_committed) + turn + sql.GUARD
-                verdict = await watch.fetch(*sql.claim(arguments, source), setup)
+                verdict = await watch.fetch_with_ticket(*sql.claim(arguments, source), setup)
                 self._reporter.database_works()
                 if verdict == "defer":
                     raise _BehindDeferredError

@@ -61,7 +61,8 @@ class Deferrals(Store):
 
     async def save(self, job: Job) -> Result:
         statements = self._settle(job, job.taken) if job.taken else self._defer(job)
-        state = await self._calls.call(*statements)
+        # The message of a retry stays in the database if this transaction is lost.
+        state = await self._calls.call(*statements, needs_proof=not job.taken)
         job.noted = False
         return Result(state)
 

@@ -78,7 +78,7 @@ class Failures(Store):
         texts = (job.step.cause.text, as_ascii(job.step.cause.text))
         statements = [sql.record_failure(self._inbox, job.message, text) for text in texts]
         try:
-            counted = await self._calls.call(*statements, is_impatient=True)
+            counted = await self._calls.call(*statements, is_impatient=True, needs_proof=True)
         except Exception as error:
             if not errors.is_about_the_message(error):
                 raise

@@ -1,6 +1,7 @@
 """The statements of one inbox transaction: the claims, the handlers and the commit."""
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -8,7 +9,7 @@ from typing import Any, Literal
 
 from psycopg import AsyncConnection, Connection
 
-from .._database import errors, sql
+from .._database import drivers, errors, sql
 from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
 from .._watchdog.watch import Watch
 from .job import Job
@@ -24,6 +25,7 @@ State = Literal["open", "ended", "lost"]
 _GONE = ("34000", "3B001", "25P01")
 
 _ENDED = "the handler committed or rolled back, and may have written outside the transaction"
+_LEFT_OPEN = "the handler has left a result or a COPY open: finish or close it before you return"
 
 
 class RollbackError(Exception):
@@ -44,6 +46,10 @@ class Record:
     failure: tuple[Job, Result] | None = None
     #: The handler has committed or rolled back. No outage or shutdown excuses that.
     was_ended: bool = False
+    #: The handler has failed before the watchdog gave up its connection, so that is not the cause.
+    failed_by_itself: bool = False
+    #: How many handlers have been called.
+    handlers: int = 0
 
     def fail(self, job: Job, error: BaseException, state: State) -> None:
         """Classifies an error of the handler or the commit."""
@@ -58,6 +64,15 @@ class Record:
         else:
             result = Result("conflict" if errors.is_conflict(error) else "failed", text, error)
         self.failure = job, result
+
+    @property
+    def failure_counts(self) -> bool:
+        """Whether the failure is the job's result. Otherwise an earlier handler may have caused it.
+
+        A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
+        """
+        is_conflict = self.failure is not None and self.failure[1].kind == "conflict"
+        return self.handlers <= 1 or self.was_ended or is_conflict
 
     @property
     def exit(self) -> tuple[Job, Result] | None:
@@ -95,6 +110,7 @@ async def handle_all(
                 record.claimed.append((job, Result(verdict)))
             if record.claimed[-1][1].kind == "process":
                 in_handler = True
+                record.handlers += 1
                 watch.begin("handler")
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message) if in_order else job.message
@@ -103,15 +119,15 @@ async def handle_all(
                         # An application's own adapter cannot name its connection in any other way.
                         if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
                             watch.driver = argument
-                        await handler(message, argument)
+                        await _call(handler, message, argument, watch, record)
                 in_handler = False
                 if record.suspect == "database":
                     record.suspect = "handler"
         if fetched:
             await watch.fetch(sql.check_claims(fetched), ())
-        watch.begin("commit")
-        commits = getattr(watch.transaction, "_accepts_commit", False)
-        await watch.fetch(sql.RELEASE_GUARD_AND_COMMIT if commits else sql.RELEASE_GUARD, ())
+        if all(result.kind == "duplicate" for _, result in record.claimed):
+            watch.proof.ticket = None  # That verdict is the server's word about an earlier commit.
+        await watch.finish(sql.RELEASE_GUARD)
     except BaseException as error:
         watch.begin("library")
         if is_standard_exit(error) or not (in_handler or isinstance(error, Exception)):
@@ -124,8 +140,36 @@ async def handle_all(
         job, claim = record.claimed[-1]
         if not blamed or claim.kind != "process":
             raise
-        record.fail(job, error, await _examine(watch, record.one_call, error))
+        watch.has_failed_handler = True
+        record.failed_by_itself = in_handler and not watch.is_aborted
+        if record.failure is None:
+            record.fail(job, error, "lost")  # This stands if the watchdog has to end the examination.
+            record.fail(job, error, await _examine(watch, record.one_call, error))
         raise RollbackError from None
+
+
+async def _call(
+    handler: AnyHandler, message: Message, argument: object, watch: Watch, record: Record
+) -> None:
+    """Calls a handler. If it leaves its connection unusable, this closes that and records the failure."""
+    failure: BaseException | None = None
+    try:
+        _require_finished(await handler(message, argument))
+    except BaseException as error:
+        failure = error
+    if await drivers.close_if_left_busy(watch.driver):
+        failure = RuntimeError(_LEFT_OPEN) if failure is None else failure
+        record.fail(record.claimed[-1][0], failure, "open")
+    if failure is not None:
+        raise failure
+
+
+def _require_finished(result: object) -> None:
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the handler returned a coroutine, which did not run: await it")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the handler returned a generator, which did not run: remove the yield")
 
 
 async def _declare_claims(

@@ -84,6 +84,8 @@ class Watchdog:
                     watch.begin("starting" if watch.phase == "starting" else "library")
                     raise
                 watch.begin("commit")
+            if raised is not None:
+                raise raised  # The adapter has swallowed the error.
         except BaseException as error:
             watch.broken |= error is not raised
             is_interrupted = watch.cancellations and isinstance(error, asyncio.CancelledError)

@@ -5,6 +5,7 @@ from typing import Any
 
 from .._database import errors
 from .._database.adapters import AsyncTransaction
+from .._database.proof import Ask, Proof, with_ticket
 from .judge import Phase, Seen
 
 NO_ANSWER = "the database has not answered in time, so its connection was given up"
@@ -70,6 +71,8 @@ class Watch:
         self.cancellations = 0
         #: The connection has failed, so its session may linger on the server.
         self.broken = False
+        self.has_failed_handler = False
+        self.proof = Proof()
 
     @property
     def age(self) -> float:
@@ -111,3 +114,29 @@ class Watch:
         if self.phase == "starting":
             self.phase = "library"
         return value
+
+    async def fetch_with_ticket(self, query: str, parameters: Sequence[object], setup: Sequence[str]) -> Any:
+        """Runs the first query of a transaction whose commit has to be proven."""
+        if self._commits_itself:
+            return await self.fetch(query, parameters, setup)
+        return self.proof.take_ticket(await self.fetch(with_ticket(query), parameters, setup))
+
+    async def finish(self, statement: str | None = None) -> None:
+        """Runs the last statement of such a transaction."""
+        self.begin("commit")
+        if self._commits_itself:
+            # Any statement fails in an aborted transaction, and the server then skips the commit.
+            await self.fetch(f"{statement or 'select 1'}; commit", ())
+        elif statement:
+            await self.fetch(statement, ())
+
+    def confirm_commit(self, ask: Ask, ask_in_transaction: Ask) -> None:
+        # In another phase, the caller is an adapter that the handler itself has used.
+        if self.phase == "commit":
+            self.restart_wait()
+            self.proof.confirm(ask, ask_in_transaction)
+
+    @property
+    def _commits_itself(self) -> bool:
+        """Whether the connection is the library's own."""
+        return getattr(self.transaction, "_accepts_commit", False)

@@ -87,7 +87,7 @@ class _Pipelined(_Borrowed):
             current.attach(lent)
             yield lent
         finally:
-            lent._returned = True
+            lent._take_back()
             current.attach(self._connection)
 
 
@@ -131,7 +131,7 @@ class Pool:
         except Exception as error:
             if isinstance(error, psycopg.Error) and not errors.is_conflict(error):
                 await connection.close()  # After a failover, the same address may lead to another server.
-            else:
+            elif not connection.closed:
                 await connection.rollback()
             raise
         finally:

@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from .. import sqlalchemy as blocking
+from .._database import current
 from .._database.adapters import unexpected
 
 
@@ -82,6 +83,11 @@ class Database:
                     await connection.run_sync(blocking._require_transactions)
                     transaction = Transaction(connection, self._sessions)
                     transaction._waiting = []
-                    async with connection.begin():
-                        yield transaction
+                    try:
+                        async with connection.begin():
+                            yield transaction
+                    finally:
+                        if current.has_failed_handler():
+                            await connection.invalidate()
+                    await connection.run_sync(blocking._confirm_commit)
                     await connection.run_sync(blocking._after_commit, transaction._waiting)

@@ -47,9 +47,9 @@ async def deliver(database: Any, inbox: Inbox | str, event: Event | Message, han
     job = _testing.new_job(event)
     raised: list[BaseException] = []
 
-    async def observed(message: Message, argument: Any) -> None:
+    async def observed(message: Message, argument: Any) -> object:
         try:
-            await handler(message, argument)
+            return await handler(message, argument)
         except BaseException as error:
             raised.append(error)
             raise

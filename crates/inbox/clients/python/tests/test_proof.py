@@ -1,0 +1,57 @@
+"""Runs the table of commits, which all libraries share. Needs DATABASE_URL."""
+
+import unittest
+
+import psycopg
+from test_adapters import URL, message, sql
+from test_commits import TABLE
+
+from postrider import PoisonError
+from postrider._database.proof import QUESTION, Proof, RolledBackError, UnknownOutcomeError, with_ticket
+from postrider._handling.job import Job
+from postrider._handling.transaction import Record
+
+
+class Table(unittest.TestCase):
+    def test_statements(self) -> None:
+        self.assertEqual(with_ticket("QUERY"), TABLE["ticket"])
+        self.assertEqual(QUESTION.replace("%s", "$1"), TABLE["question"])
+
+    def test_answers(self) -> None:
+        errors = {"rolled_back": RolledBackError, "unknown": UnknownOutcomeError}
+        for case in TABLE["answers"]:
+            with self.subTest(case["answer"]):
+                proof = Proof()
+                self.assertEqual(proof.take_ticket("process@7 1/1"), "process")
+                if case["expect"] in errors:
+                    self.assertRaises(errors[case["expect"]], proof.accept, case["answer"])
+                else:
+                    proof.accept(case["answer"])
+                    self.assertIsNone(proof.ticket)
+
+    def test_batches(self) -> None:
+        errors = {
+            "ordinary": RuntimeError(),
+            "poison": PoisonError("no such order"),
+            "conflict": psycopg.errors.DeadlockDetected(),
+        }
+        for case in TABLE["batches"]:
+            with self.subTest(case["name"]):
+                record = Record(handlers=case["handlers"])
+                record.fail(Job(message()), errors[case["error"]], case["state"])
+                self.assertEqual(record.failure_counts, case["counts"])
+
+    def test_a_server_answers_only_for_its_own_run(self) -> None:
+        proof = Proof()
+        with psycopg.connect(URL) as database:
+            proof.take_ticket(database.execute(with_ticket("select 1")).fetchall()[0][0])
+            self.assertEqual(database.execute(QUESTION, [proof.ticket]).fetchone(), ("nested",))
+            self.assertEqual(sql(QUESTION, proof.ticket), "in progress")
+        self.assertEqual(sql(QUESTION, proof.ticket), "committed")
+        for number in (str(proof.ticket).split()[0], 2**40):
+            self.assertEqual(sql(QUESTION, f"{number} 1/1"), "unknown")
+
+    def test_a_question_that_has_reached_a_standby_is_repeated_in_a_transaction(self) -> None:
+        proof = Proof()
+        proof.take_ticket("process@7 1/1")
+        self.assertRaises(RolledBackError, proof.confirm, lambda *_: "unknown", lambda *_: "aborted")
