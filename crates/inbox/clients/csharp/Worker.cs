@@ -47,7 +47,7 @@ public sealed class Worker(DbDataSource database)
         await using var connection = await database.OpenConnectionAsync();
         await using var transaction = await connection.BeginTransactionAsync(IsolationLevel.ReadCommitted);
         var attempts = await Inbox.RecordFailureAsync(transaction, messageId, error);
-        await transaction.CommitAsync();
+        await Inbox.CommitAsync(transaction);
         return attempts;
     }
 }

@@ -125,7 +125,7 @@ async fn java_packages_the_sql_files_of_a_clone_without_links() -> Result<()> {
 
 #[tokio::test]
 async fn csharp() -> Result<()> {
-    let project = Project::of_library(Language::CSharp).await?;
+    let project = Project::of_library(Language::CSharp).await?.with_tables()?;
     let checks = r#"cd "$CLIENTS/csharp/Postrider.Tests"
         dotnet build -warnaserror --no-incremental && dotnet bin/Debug/net8.0/Postrider.Tests.dll"#;
     run_with_database(project.shell(checks)).await?;

@@ -34,6 +34,7 @@ sealed class Connection : DbConnection
     Transaction? transaction;
 
     public int Statements { get; private set; }
+    public Action? BeforeCommit { get; set; }
     public bool InTransaction => handle != 0 && PQtransactionStatus(handle) != 0;
 
     public object? Execute(string sql, params object?[] values)
@@ -135,7 +136,13 @@ sealed class Transaction(Connection connection) : DbTransaction
     }
 
     protected override DbConnection DbConnection => Undisposed;
-    public override void Commit() => Running.Execute("commit");
+
+    public override void Commit()
+    {
+        Running.BeforeCommit?.Invoke();
+        connection.Execute("commit");
+    }
+
     public override void Rollback() => Running.Execute("rollback");
 
     Connection Undisposed => disposed ? throw new ObjectDisposedException(nameof(Transaction)) : connection;

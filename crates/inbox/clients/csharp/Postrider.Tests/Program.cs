@@ -4,6 +4,7 @@
 using System.Data;
 using System.Data.Common;
 using System.Diagnostics;
+using System.Text.Json.Nodes;
 using Postrider;
 using Postrider.Tests;
 
@@ -111,6 +112,19 @@ Equal("process", await worker.Attempt(new string('x', 255), [1]));
 transaction = db.BeginTransaction();
 await Fails(Task.Run(() => db.Execute("select 1 / 0")));
 await Fails(Inbox.CommitAsync(transaction));
+transaction.Rollback();
+
+// So does anything that spoils the transaction at the last moment, as a wrapper around it could.
+foreach (var spoiler in JsonNode.Parse(File.ReadAllText("../../../tests/commits.json"))!["spoilers"]!.AsArray())
+{
+    transaction = db.BeginTransaction();
+    db.BeforeCommit = () =>
+    {
+        foreach (var statement in spoiler!["statements"]!.AsArray()) Task.WaitAny(Task.Run(() => db.Execute($"{statement}")));
+    };
+    var error = (await Task.WhenAny(Inbox.CommitAsync(transaction))).Exception?.InnerException;
+    Equal(true, error?.Message.Contains("instead of committing", StringComparison.Ordinal));
+}
 
 Reference.Check();
 

@@ -39,12 +39,12 @@ public sealed class Inbox(string consumer, string source = "")
         };
     }
 
-    /// <summary>Commits, or throws if an SQL error was swallowed. A plain commit would silently roll back.</summary>
-    public static async Task CommitAsync(DbTransaction transaction, CancellationToken cancellation = default)
-    {
-        await Sql.ScalarAsync(transaction, "select 1", [], cancellation).ConfigureAwait(false);
-        await transaction.CommitAsync(cancellation).ConfigureAwait(false);
-    }
+    /// <summary>
+    /// Commits, and throws unless PostgreSQL confirms that. After an ignored SQL error, a plain commit would silently
+    /// roll back.
+    /// </summary>
+    public static Task CommitAsync(DbTransaction transaction, CancellationToken cancellation = default) =>
+        Proof.CommitAsync(transaction, cancellation);
 
     /// <summary>Counts a failed attempt. Call this in a new transaction after the rollback, and commit.</summary>
     /// <returns>The number of failed attempts, or null if the message has been completed.</returns>

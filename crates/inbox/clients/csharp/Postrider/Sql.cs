@@ -6,9 +6,14 @@ internal static class Sql
 {
     /// <summary>Runs a statement with positional parameters, which Npgsql supports from version 6.</summary>
     internal static async Task<object?> ScalarAsync(
-        DbTransaction transaction, string sql, object?[] values, CancellationToken cancellation)
+        DbTransaction transaction, string sql, object?[] values, CancellationToken cancellation) =>
+        await ScalarAsync(ConnectionOf(transaction), transaction, sql, values, cancellation).ConfigureAwait(false);
+
+    /// <summary>Runs a statement that may be outside a transaction.</summary>
+    internal static async Task<object?> ScalarAsync(
+        DbConnection connection, DbTransaction? transaction, string sql, object?[] values, CancellationToken cancellation)
     {
-        using var command = ConnectionOf(transaction).CreateCommand();
+        using var command = connection.CreateCommand();
         command.Transaction = transaction;
         command.CommandText = sql;
         foreach (var value in values)
@@ -21,7 +26,7 @@ internal static class Sql
     }
 
     /// <summary>Refuses a transaction that has ended, because a statement on its connection would commit by itself.</summary>
-    private static DbConnection ConnectionOf(DbTransaction transaction)
+    internal static DbConnection ConnectionOf(DbTransaction transaction)
     {
         const string Ended = "The transaction has ended.";
         ArgumentNullException.ThrowIfNull(transaction);
