@@ -15,7 +15,7 @@ pub(crate) const ORDERED: &[(&str, Value)] =
     &[("x-single-active-consumer", Value::Bool(true)), ("x-delivery-limit", Value::Int(i32::MAX))];
 
 /// The examples update `report`. The drivers call `handle`, which fails for the type `fail`, and fails the first
-/// two times for the types `flaky` and `echo`. For `card` it fails while the card service is down, and for `disconnect`
+/// two attempts for the types `flaky` and `echo`. For `card` it fails while the card service is down, and for `disconnect`
 /// it ends its session. For `conflict` it reports six serialization failures and deadlocks before it succeeds, and for
 /// `increment` it updates the row of `report` that the tenant names.
 const SCHEMA: &str = "
@@ -34,6 +34,14 @@ const SCHEMA: &str = "
         insert into handled (id, type, tenant, body, correlation) values (id, type, tenant, body, correlation);
         if type = 'disconnect' then
             perform pg_terminate_backend(pg_backend_pid());
+        end if;
+        -- A failure behind another handler is not an attempt, so it must not use up one of the two.
+        if type in ('flaky', 'echo') then
+            if (select count(*) > 1 from handled where transaction = pg_current_xact_id())
+                and (select last_value < 2 from flaky_calls)
+            then
+                raise 'out of stock';
+            end if;
         end if;
         if type = 'fail' or (type in ('flaky', 'echo') and nextval('flaky_calls') <= 2) then
             raise 'out of stock';

@@ -29,9 +29,6 @@ use crate::inbox::Verdict;
 /// would deadlock again and again.
 const TURNS: Duration = Duration::from_secs(30);
 
-/// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
-const INTERFERENCE: [&str; 3] = ["55P03", "57014", "42P07"];
-
 /// What a batch has achieved.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BatchEnd {
@@ -106,10 +103,11 @@ impl Batcher {
                 return Err(error.into());
             }
             let (index, state) = (outcomes.len() - 1, loan.verify(state).await);
-            if index > 0 && state == State::Open && INTERFERENCE.contains(&sqlstate(&error)) {
+            let result = after_handler(&error, state);
+            let handlers = outcomes.iter().filter(|outcome| **outcome == Outcome::Process).count();
+            if !failure_counts(handlers, state, &result) {
                 return Err(error.into());
             }
-            let result = after_handler(&error, state);
             if matches!(result, StepResult::Conflict(_)) {
                 self.take_turns();
             }
@@ -215,4 +213,38 @@ impl Batcher {
 /// Whether a statement failed because the preceding handler has broken or ended the transaction.
 fn is_guard_error(error: &(dyn std::error::Error + 'static)) -> bool {
     matches!(sqlstate(error), "25P02" | "34000")
+}
+
+/// Whether the failure of the last of so many handlers is its message's result. Otherwise an earlier handler may have
+/// caused it. A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
+fn failure_counts(handlers: usize, state: State, result: &StepResult) -> bool {
+    handlers <= 1
+        || matches!(state, State::Ended | State::GivenUp)
+        || matches!(result, StepResult::Conflict(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn failures_count_as_in_the_shared_table() {
+        let table: Value = serde_json::from_str(include_str!("../../../tests/commits.json")).unwrap();
+        for case in table["batches"].as_array().unwrap() {
+            let state = match case["state"].as_str().unwrap() {
+                "ended" => State::Ended,
+                "lost" => State::Lost,
+                _ => State::Open,
+            };
+            let result = match case["error"].as_str().unwrap() {
+                "conflict" => StepResult::Conflict(String::new()),
+                "poison" => after_handler(&HandleError::poison("no such order"), state),
+                _ => after_handler(&HandleError::transient("out of stock"), state),
+            };
+            let handlers = serde_json::from_value(case["handlers"].clone()).unwrap();
+            assert_eq!(case["counts"], failure_counts(handlers, state, &result), "{case}");
+        }
+    }
 }

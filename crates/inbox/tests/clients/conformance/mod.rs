@@ -122,6 +122,7 @@ side_by_side! {
     workers::workers_and_batches_share_one_backoff_in_an_outage,
     workers::a_shutdown_does_not_wait_for_the_rest_of_a_batch,
     workers::a_rollback_to_the_savepoint_of_another_handler_loses_no_message,
+    workers::a_failure_behind_another_handler_costs_no_attempt,
     workers::aggregates_run_concurrently_and_batches_share_a_transaction,
 }
 

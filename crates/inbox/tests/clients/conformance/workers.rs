@@ -241,3 +241,17 @@ pub(super) async fn a_rollback_to_the_savepoint_of_another_handler_loses_no_mess
     }
     Ok(())
 }
+
+/// What a handler sets stays in effect for the rest of its batch, and can make a healthy handler fail with any error.
+pub(super) async fn a_failure_behind_another_handler_costs_no_attempt(subject: Subject) -> Result<()> {
+    let env = TestEnv::new().await?;
+    let subject = Subject { mode: Mode { batch_size: 3, ..subject.mode }, ..subject };
+    let consumer =
+        subject.start_with(&env, |it| (it.workers, it.prefetch, it.batch_wait) = (1, 8, LIMIT)).await?;
+    let hides_tables = Message { body: "set local search_path = pg_catalog".into(), ..typed("a", "query") };
+    env.send([hides_tables, message("b"), message("c")]).await?;
+    consumer.wait_line("outcome c process").await?;
+    let expected = ["outcome a process", "outcome b process", "outcome c process"];
+    assert_eq!(consumer.lines("outcome "), expected, "{subject:?}");
+    env.expect_no_failure().await
+}

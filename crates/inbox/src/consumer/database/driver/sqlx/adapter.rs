@@ -148,6 +148,7 @@ impl<H: HandleSqlx> RawTransaction for Transaction<'_, H> {
     }
 
     /// The check needs its own round trip, because sqlx must end the transaction itself to know that it has ended.
+    /// It still proves the commit: the connection is borrowed exclusively, so no statement can come between the two.
     fn end<'a>(&'a mut self, check: Option<&'a str>, ending: Ending) -> Answer<'a, ()> {
         Box::pin(async move {
             self.skip_pending_answers().await?;
