@@ -24,8 +24,6 @@ final class Attempt {
 
     /** For how long batches take turns after one of them had a conflict. */
     private static final Duration TURNS = Duration.ofSeconds(30);
-    /** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
-    private static final String INTERFERENCE = "55P03|57014|42P07";
 
     private static final String CONTENDED = "another transaction holds this message or its aggregate";
 
@@ -104,11 +102,12 @@ final class Attempt {
                 if (isConcurrent && isStopping.getAsBoolean()) {
                     throw new Rollback(); // This worker has been waiting for a connection or a lock.
                 }
-                progress.handleAll(connection, watch, calls.transactions, job -> claim(job, store), jobs, observed,
-                        isStopping);
+                progress.handleAll(connection, watch, calls, job -> claim(job, store), jobs, observed, isStopping);
             });
-        } catch (Calls.Silence outage) {
-            throw outage;
+        } catch (Calls.Silence | Calls.Crowded | Proof.UnknownOutcome outage) {
+            if (!progress.failureOutranksOutage()) {
+                throw outage;
+            }
         } catch (Exception error) {
             if (progress.failure == null) {
                 switch (progress.suspect) {
@@ -123,7 +122,7 @@ final class Attempt {
             }
         }
         if (progress.failure != null) {
-            return blame(progress.failure, first);
+            return blame(progress);
         }
         return IntStream.range(0, committed ? progress.verdicts.size() : 0)
                 .mapToObj(i -> new JobResult(jobs.get(i), new Result(Kind.valueOf(progress.verdicts.get(i).name()))))
@@ -131,7 +130,8 @@ final class Attempt {
     }
 
     /** Returns the failure, unless an earlier handler of the batch may have caused it. */
-    private List<JobResult> blame(JobResult failure, Job first) throws InterruptedException {
+    private List<JobResult> blame(Progress progress) throws InterruptedException {
+        var failure = progress.failure;
         var result = failure.result();
         if (Workers.takeInterruptBeside(result.error())) {
             var interrupt = Workers.asInterrupt(result.error());
@@ -142,8 +142,7 @@ final class Attempt {
             return List.of(failure);
         }
         throwIfInterrupted(result.error());
-        boolean mayBeInnocent = result.kind() == Kind.FAILED && Query.sqlState(result.error()).matches(INTERFERENCE);
-        if (failure.job() != first && mayBeInnocent) {
+        if (!progress.failureCounts()) {
             split(failure.job(), result.error());
             return List.of();
         }
@@ -170,7 +169,7 @@ final class Attempt {
         var setup = calls.setup(wasReadCommitted, 0) + prelude + Progress.GUARD;
         try {
             calls.transact((connection, watch) -> {
-                var verdict = Calls.start(connection, watch, setup, claim.query())[0];
+                var verdict = calls.startWithTicket(connection, watch, setup, claim.query())[0];
                 reporter.databaseWorks();
                 progress.start(verdict);
                 work.run(connection, watch);

@@ -3,14 +3,20 @@ package postrider;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.concurrent.atomic.AtomicReference;
+import javax.sql.DataSource;
 import org.postgresql.PGConnection;
 import postrider.Judge.Phase;
 
-/** Runs the transactions of a processor, each under the watchdog's deadlines. It is thread-safe. */
+/**
+ * Runs the transactions of a processor, each under the watchdog's deadlines, and proves each commit that leads to an
+ * acknowledgement. It is thread-safe.
+ */
 final class Calls {
     /** What a standby answers to the library's statements. */
     private static final String STANDBY = "25006|0A000|55000";
     private static final int VALIDATION_SECONDS = 3;
+    /** If the connection of a short call dies before the commit, the server must release the locks by itself. */
+    private static final int IDLE_MILLIS = 20_000;
 
     /** The database has stopped answering. This is an outage, even if a handler was running. */
     static final class Silence extends SQLException {
@@ -30,7 +36,7 @@ final class Calls {
         }
     }
 
-    /** The statements of a transaction, of which the first must be run by {@link #start}. */
+    /** The statements of a transaction. The first must tell the watch of its answer, as {@link #start} does. */
     interface Work {
         void run(Connection database, Watch watch) throws Exception;
     }
@@ -50,6 +56,18 @@ final class Calls {
     /** Runs a query in a READ COMMITTED transaction of its own. */
     String[] call(Query query) throws Exception {
         return call(query, false);
+    }
+
+    /** Like {@link #call}, for a query that an acknowledgement can follow. */
+    String[] callWithProof(Query query) throws Exception {
+        var row = new AtomicReference<String[]>();
+        transact((database, watch) -> {
+            row.set(startWithTicket(database, watch, setup(true, IDLE_MILLIS), query));
+            if (commitsItself()) {
+                finish(database, watch, "select 1");
+            }
+        });
+        return row.get();
     }
 
     /** Like {@link #call}, for a query that recurs without any message and so should not be traced. */
@@ -74,16 +92,38 @@ final class Calls {
     }
 
     /** Runs a transaction's first query, in one round trip with statements that begin with those of {@link #setup}. */
-    static String[] start(Connection database, Watch watch, String setup, Query query) throws SQLException {
+    private static String[] start(Connection database, Watch watch, String setup, Query query) throws SQLException {
         var row = query.after(setup, watch.number).fetch(database);
         watch.answered();
         watch.begin(Phase.LIBRARY);
         return row;
     }
 
-    /** Runs the work in a new transaction, and commits unless it throws. */
+    /** Like {@link #start}, for a transaction whose commit has to be proven. */
+    String[] startWithTicket(Connection database, Watch watch, String setup, Query query) throws SQLException {
+        if (commitsItself()) {
+            return start(database, watch, setup, query);
+        }
+        return watch.proof.takeTicket(start(database, watch, setup, Proof.withTicket(query)));
+    }
+
+    /** Runs the last statement of such a transaction. */
+    void finish(Connection database, Watch watch, String statement) throws SQLException {
+        watch.begin(Phase.COMMIT);
+        // Any statement fails in an aborted transaction, and the server then skips the commit.
+        // The driver sends nothing for the pool's own commit() if the transaction has already ended.
+        Query.execute(database, commitsItself() ? statement + "; commit" : statement);
+    }
+
+    /**
+     * Runs the work in a new transaction, and commits unless it throws. If the work has fetched a ticket, this returns
+     * only when the server has confirmed the commit.
+     */
     void transact(Work work) throws Exception {
-        transact(work, false);
+        var proof = runInAdapter(work, false).proof;
+        if (proof.isNeeded()) {
+            proof.accept(askAbout(proof));
+        }
     }
 
     /** After a failover, each idle connection would otherwise cost a try. */
@@ -108,15 +148,39 @@ final class Calls {
 
     private String[] call(Query query, boolean isHeartbeat) throws Exception {
         var row = new AtomicReference<String[]>();
-        // If the connection dies before the commit, the server must release the locks by itself.
-        transact((database, watch) -> row.set(start(database, watch, setup(true, 20_000), query)), isHeartbeat);
+        var setup = setup(true, IDLE_MILLIS);
+        runInAdapter((database, watch) -> row.set(start(database, watch, setup, query)), isHeartbeat);
         return row.get();
     }
 
-    private void transact(Work work, boolean isHeartbeat) throws Exception {
-        var watch = watchdog.begin(isHeartbeat);
+    /** Whether the library sends the COMMIT, and so needs no ticket. */
+    private boolean commitsItself() {
+        return transactions instanceof Pool;
+    }
+
+    /** Sends no setup, which could fail in the transaction of a test. The question takes no lock. */
+    private String askAbout(Proof proof) throws Crowded, Proof.UnknownOutcome {
+        var answer = new AtomicReference<String>();
         try {
-            transactions.run(database -> runWatched(work, database, watch));
+            runInAdapter((database, watch) -> {
+                answer.set(proof.ask(database));
+                watch.answered();
+            }, false);
+        } catch (Crowded crowded) {
+            throw crowded;
+        } catch (Exception error) {
+            throw new Proof.UnknownOutcome(error);
+        }
+        return answer.get();
+    }
+
+    private Watch runInAdapter(Work work, boolean isHeartbeat) throws Exception {
+        var watch = watchdog.begin(isHeartbeat);
+        var watched = new WatchedWork(work, watch);
+        try {
+            CurrentCommit.run(transactions, watched);
+            watched.requireFinished();
+            return watch;
         } catch (Throwable thrown) {
             var error = watch.isAborted() ? new Silence(watchdog.silence()) : Callbacks.asException(thrown);
             boolean isCrowded =
@@ -129,9 +193,6 @@ final class Calls {
 
     private void runWatched(Work work, Connection database, Watch watch) throws Exception {
         watch.attach(database);
-        if (transactions instanceof SpringTransactions spring) {
-            spring.beforeCommitHooks(() -> watchdog.end(watch));
-        }
         // The library's own idle connections are closed after a failure, but those of another pool may be dead.
         boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
         if (!isOwn && watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
@@ -149,6 +210,69 @@ final class Calls {
                 discardIdleConnections();
             }
             throw error;
+        }
+    }
+
+    /** What an adapter is given. It remembers how its last call has ended, whatever the adapter reports. */
+    private final class WatchedWork implements CurrentCommit.Work {
+        private final Work work;
+        private final Watch watch;
+        private volatile boolean isFinished;
+        private volatile Throwable thrown;
+
+        WatchedWork(Work work, Watch watch) {
+            this.work = work;
+            this.watch = watch;
+        }
+
+        @Override
+        public void run(Connection database) throws Exception {
+            isFinished = false;
+            thrown = null;
+            try {
+                runWatched(work, database, watch);
+                isFinished = true;
+            } catch (Throwable error) {
+                thrown = error;
+                throw error;
+            }
+        }
+
+        @Override
+        public void confirm(Connection database, DataSource source) throws SQLException {
+            if (!isFinished || database != watch.connection) {
+                return; // A handler or a hook has used the adapter for a transaction of its own.
+            }
+            if (watch.proof.isNeeded()) {
+                watch.answered();
+                watch.proof.accept(askQuickly(database, source));
+            }
+            watchdog.end(watch); // The hooks may take any time.
+        }
+
+        void requireFinished() throws Throwable {
+            if (thrown != null) {
+                throw thrown;
+            } else if (!isFinished) {
+                throw new SQLException("Transactions.run has returned without running its work", "25000");
+            }
+        }
+
+        private String askQuickly(Connection database, DataSource source) throws Proof.UnknownOutcome {
+            try {
+                if (!database.isClosed()) {
+                    watch.begin(Phase.LIBRARY);
+                    return watch.proof.askQuickly(database);
+                }
+                // A JPA provider can give its connection back as part of the commit.
+                watch.attach(null);
+                try (var another = source.getConnection()) {
+                    watch.attach(another);
+                    return watch.proof.askQuickly(another);
+                }
+            } catch (Throwable error) {
+                throw new Proof.UnknownOutcome(Callbacks.asException(error));
+            }
         }
     }
 }

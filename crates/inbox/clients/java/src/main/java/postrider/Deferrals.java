@@ -107,7 +107,7 @@ final class Deferrals extends Store {
                 throw error;
             }
             var text = "the database's encoding cannot represent the message id or the aggregate";
-            return calls.call(deferQuery(job, null, null, text));
+            return callToSave(job, deferQuery(job, null, null, text));
         }
     }
 

@@ -6,6 +6,8 @@ import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.locks.ReadWriteLock;
 import java.util.concurrent.locks.ReentrantReadWriteLock;
 import java.util.stream.Stream;
@@ -20,6 +22,8 @@ final class Loan implements AutoCloseable {
     private final ReadWriteLock lock = new ReentrantReadWriteLock();
     private final Connection connection;
     private final Runnable onAnswer;
+    /** The open statements that fetch their rows in portions. A late fetch would abort another transaction. */
+    private final Set<Statement> cursors = ConcurrentHashMap.newKeySet();
     private boolean returned;
 
     /** Takes a function that is called after each statement that succeeds. */
@@ -32,12 +36,15 @@ final class Loan implements AutoCloseable {
         return connection;
     }
 
-    /** Waits for a statement that is running, and refuses all later ones. */
+    /** Waits for a statement that is running, refuses all later ones, and closes the cursors. */
     @Override
-    public void close() {
+    public void close() throws SQLException {
         lock.writeLock().lock();
         returned = true;
         lock.writeLock().unlock();
+        for (var cursor : cursors) {
+            cursor.close();
+        }
     }
 
     private Object view(Object target, Class<?> type) {
@@ -61,6 +68,11 @@ final class Loan implements AutoCloseable {
             var result = method.invoke(target, arguments);
             if (method.getName().startsWith("execute")) {
                 onAnswer.run();
+                if (target instanceof Statement statement && statement.getFetchSize() > 0) {
+                    cursors.add(statement);
+                }
+            } else if (method.getName().equals("close")) {
+                cursors.remove(target);
             }
             var type = method.getReturnType();
             if (type == Connection.class) {

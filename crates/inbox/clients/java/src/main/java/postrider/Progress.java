@@ -23,6 +23,7 @@ final class Progress {
 
     private static final String ENDED =
             "the handler committed or rolled back, and may have written outside the transaction: ";
+    private static final String LEFT_OPEN = "the handler has left a COPY open: end or cancel it before you return";
 
     /** Whom an error of a later statement or of the commit concerns. */
     enum Suspect { DATABASE, HANDLER, BATCH }
@@ -30,7 +31,7 @@ final class Progress {
     record JobResult(Job job, Result result) {}
 
     /** What has become of the library's transaction when a handler fails. */
-    private enum State { OPEN, ENDED, LOST }
+    enum State { OPEN, ENDED, LOST }
 
     /** Leaves a transaction without a commit. */
     static final class Rollback extends RuntimeException {
@@ -42,21 +43,51 @@ final class Progress {
     /** The job whose handler has failed, or null. */
     JobResult failure;
     Suspect suspect = Suspect.DATABASE;
+    /** How many handlers have been called. */
+    int handlers;
     /** How many claims have been fetched from the batch's cursor. */
     private int fetched;
+    /** The handler has committed or rolled back. */
+    private boolean wasEnded;
+    /** The handler has failed before the watchdog gave up its connection, so that is not the cause. */
+    private boolean failedByItself;
+    /** The handler has left a COPY open, so its connection was closed. */
+    private boolean leftCopyOpen;
 
     /** Records the first claim. An implementation of {@link Transactions} may repeat the transaction by itself. */
     void start(String verdict) {
         verdicts.clear();
         fetched = 0;
+        handlers = 0;
         failure = null;
+        wasEnded = false;
+        failedByItself = false;
+        leftCopyOpen = false;
         suspect = Suspect.DATABASE;
         verdicts.add(Verdict.parse(verdict));
     }
 
     /** Records that the commit has failed after this job's handler. */
     void commitFailed(Job job, Exception error) {
-        failure = new JobResult(job, classify(error, Query.isDisconnection(error) ? State.LOST : State.OPEN));
+        fail(job, error, Query.isDisconnection(error) ? State.LOST : State.OPEN);
+    }
+
+    void fail(Job job, Throwable error, State state) {
+        wasEnded = state == State.ENDED;
+        failure = new JobResult(job, classify(error, state));
+    }
+
+    /**
+     * Whether the failure is the job's result. Otherwise an earlier handler may have caused it. A handler that has
+     * ended the transaction must not run again, and a conflict costs no attempt anyway.
+     */
+    boolean failureCounts() {
+        return handlers <= 1 || wasEnded || failure.result().kind() == Kind.CONFLICT;
+    }
+
+    /** Whether there is a failure that stands although the database has stopped answering afterwards. */
+    boolean failureOutranksOutage() {
+        return failure != null && (failedByItself || wasEnded);
     }
 
     /**
@@ -65,7 +96,7 @@ final class Progress {
      * <p>The batch ends early at a shutdown, or before a message that cannot be handled now. The work done until then
      * is committed. After a handler's failure, this sets {@link #failure} and throws {@link Rollback}.
      */
-    void handleAll(Connection database, Watch watch, Transactions transactions, Function<Job, Claim> claimOf,
+    void handleAll(Connection database, Watch watch, Calls calls, Function<Job, Claim> claimOf,
             List<Job> jobs, Handler handler, BooleanSupplier isStopping) throws Exception {
         boolean inHandler = false;
         try {
@@ -76,11 +107,10 @@ final class Progress {
                 if (lastVerdict() == Verdict.PROCESS) {
                     inHandler = true;
                     watch.begin(Phase.HANDLER);
-                    try (var loan = new Loan(database, watch::answered)) {
-                        handler.handle(job.message, loan.connection());
-                    }
+                    handlers++;
+                    callHandler(handler, job.message, database, watch);
                     if (job != jobs.get(jobs.size() - 1)) {
-                        transactions.betweenHandlers();
+                        callApplication(ignored -> calls.transactions.betweenHandlers(), database, watch);
                     }
                     inHandler = false;
                     if (suspect == Suspect.DATABASE) {
@@ -90,11 +120,12 @@ final class Progress {
                 watch.begin(Phase.LIBRARY);
             }
             if (fetched > 0) {
-                execute(database, Claim.check(fetched));
+                Query.execute(database, Claim.check(fetched));
             }
-            watch.begin(Phase.COMMIT);
-            // The driver sends nothing for the pool's own commit() if the transaction has already ended.
-            execute(database, transactions instanceof Pool ? RELEASE_GUARD + "; commit" : RELEASE_GUARD);
+            if (verdicts.stream().allMatch(Verdict.DUPLICATE::equals)) {
+                watch.proof.foundOnlyDuplicates();
+            }
+            calls.finish(database, watch, RELEASE_GUARD);
         } catch (Throwable cause) {
             watch.begin(Phase.LIBRARY);
             // The statement after a handler fails like this if the handler has broken or ended the transaction.
@@ -102,9 +133,31 @@ final class Progress {
             if (!blamed || lastVerdict() != Verdict.PROCESS) {
                 throw cause;
             }
-            failure = new JobResult(jobs.get(verdicts.size() - 1),
-                    classify(Callbacks.readable(cause), examine(database)));
+            var state = leftCopyOpen ? State.OPEN : examine(database);
+            fail(jobs.get(verdicts.size() - 1), Callbacks.readable(cause), state);
             throw new Rollback();
+        }
+    }
+
+    private void callHandler(Handler handler, Message message, Connection database, Watch watch) throws Exception {
+        try (var loan = new Loan(database, watch::answered)) {
+            callApplication(ignored -> handler.handle(message, loan.connection()), database, watch);
+        }
+    }
+
+    /** Runs code of the application. If that leaves the connection unusable, this closes it and throws. */
+    private void callApplication(Transactions.Work code, Connection database, Watch watch) throws Exception {
+        try {
+            code.run(database);
+        } catch (Throwable error) {
+            failedByItself = !watch.isAborted();
+            // The driver also keeps a COPY that has lost its connection.
+            leftCopyOpen = Copies.closeIfLeftOpen(database) && !Query.isDisconnection(Callbacks.readable(error));
+            throw error;
+        }
+        leftCopyOpen = Copies.closeIfLeftOpen(database);
+        if (leftCopyOpen) {
+            throw new IllegalStateException(LEFT_OPEN);
         }
     }
 
@@ -158,16 +211,10 @@ final class Progress {
 
     private static State examine(Connection database) {
         try {
-            execute(database, EXAMINE);
+            Query.execute(database, EXAMINE);
             return State.OPEN;
         } catch (SQLException error) {
             return Query.sqlState(error).matches("25P01|3B001") ? State.ENDED : State.LOST;
-        }
-    }
-
-    private static void execute(Connection database, String sql) throws SQLException {
-        try (var statement = database.createStatement()) {
-            statement.execute(sql);
         }
     }
 }

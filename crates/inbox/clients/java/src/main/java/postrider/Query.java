@@ -44,6 +44,13 @@ record Query(String sql, Object... parameters) {
         }
     }
 
+    /** Runs statements that have no parameters, in one round trip. */
+    static void execute(Connection database, String sql) throws SQLException {
+        try (var statement = database.createStatement()) {
+            statement.execute(sql);
+        }
+    }
+
     private static String[] firstRow(ResultSet rows) throws SQLException {
         rows.next();
         var columns = new String[rows.getMetaData().getColumnCount()];

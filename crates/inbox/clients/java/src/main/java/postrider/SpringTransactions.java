@@ -1,15 +1,12 @@
 package postrider;
 
-import java.lang.System.Logger.Level;
-import java.lang.reflect.Proxy;
+import java.sql.Connection;
 import java.util.Objects;
-import java.util.concurrent.atomic.AtomicBoolean;
 import javax.sql.DataSource;
 import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
-import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
@@ -35,8 +32,9 @@ public final class SpringTransactions implements Transactions {
     @Override
     public void run(Work work) throws Exception {
         var status = manager.getTransaction(NEW);
+        Connection connection;
         try {
-            var connection = DataSourceUtils.getConnection(dataSource);
+            connection = DataSourceUtils.getConnection(dataSource);
             if (connection.getAutoCommit()) {
                 throw new IllegalStateException("the transaction manager does not manage this data source");
             }
@@ -49,16 +47,7 @@ public final class SpringTransactions implements Transactions {
             }
             throw error;
         }
-        var committed = new AtomicBoolean();
-        isolateHooks(committed);
-        try {
-            manager.commit(status);
-        } catch (RuntimeException | Error error) {
-            if (!committed.get()) {
-                throw error;
-            }
-            logHookFailure(error); // This hook was registered during the commit.
-        }
+        new SpringHooks(connection, dataSource).around(() -> manager.commit(status));
     }
 
     /** Flushes and clears the persistence context of JPA or Hibernate, which a batch's handlers would share. */
@@ -74,60 +63,5 @@ public final class SpringTransactions implements Transactions {
                 ReflectionUtils.invokeMethod(ClassUtils.getMethod(getter.getReturnType(), "clear"), entities);
             }
         }
-    }
-
-    /** Has the current transaction call the listener after its commit, before the application's hooks. */
-    void beforeCommitHooks(Runnable listener) {
-        if (TransactionSynchronizationManager.isSynchronizationActive()) {
-            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-                @Override
-                public int getOrder() {
-                    return HIGHEST_PRECEDENCE;
-                }
-
-                @Override
-                public void afterCommit() {
-                    listener.run();
-                }
-            });
-        }
-    }
-
-    /** Keeps an exception in one {@code afterCommit} from skipping the others, which may be for other messages. */
-    private static void isolateHooks(AtomicBoolean committed) {
-        if (!TransactionSynchronizationManager.isSynchronizationActive()) {
-            return;
-        }
-        var hooks = TransactionSynchronizationManager.getSynchronizations();
-        TransactionSynchronizationManager.clearSynchronization();
-        TransactionSynchronizationManager.initSynchronization();
-        hooks.forEach(hook -> TransactionSynchronizationManager.registerSynchronization(isolated(hook)));
-        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-            @Override
-            public void afterCompletion(int status) {
-                committed.set(status == STATUS_COMMITTED);
-            }
-        });
-    }
-
-    private static TransactionSynchronization isolated(TransactionSynchronization hook) {
-        var type = TransactionSynchronization.class;
-        return type.cast(Proxy.newProxyInstance(type.getClassLoader(), new Class<?>[] {type},
-                (proxy, method, arguments) -> {
-                    try {
-                        return ReflectionUtils.invokeMethod(method, hook, arguments);
-                    } catch (RuntimeException | Error error) {
-                        if (!method.getName().equals("afterCommit")) {
-                            throw error;
-                        }
-                        logHookFailure(error);
-                        return null;
-                    }
-                }));
-    }
-
-    private static void logHookFailure(Throwable error) {
-        System.getLogger("postrider").log(Level.ERROR, "a hook failed after its message was committed",
-                Callbacks.readable(error));
     }
 }

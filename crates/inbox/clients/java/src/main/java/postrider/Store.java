@@ -83,13 +83,18 @@ abstract class Store {
     final String[] callWithError(Job job, Function<String, Query> query) throws Exception {
         var text = job.step.cause().text();
         try {
-            return calls.call(query.apply(text));
+            return callToSave(job, query.apply(text));
         } catch (Exception error) {
             if (text == null || !Query.isUnrepresentable(error)) {
                 throw error;
             }
-            return calls.call(query.apply(text.replaceAll("[^\\x01-\\x7f]", "?")));
+            return callToSave(job, query.apply(text.replaceAll("[^\\x01-\\x7f]", "?")));
         }
+    }
+
+    /** A retry needs no proof, because its message stays in the database if this transaction is lost. */
+    final String[] callToSave(Job job, Query query) throws Exception {
+        return job.taken == null ? calls.callWithProof(query) : calls.call(query);
     }
 
     private Query cancelAttempt(String id) {

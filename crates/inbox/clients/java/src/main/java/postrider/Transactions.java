@@ -5,7 +5,10 @@ import java.sql.Connection;
 /** Opens the transactions in which messages are handled. Several threads use it at once. */
 @FunctionalInterface
 public interface Transactions {
-    /** Calls the work with the connection of a new transaction, and commits unless it throws. */
+    /**
+     * Calls the work with the connection of a new transaction, and commits unless it throws. Before the library
+     * acknowledges a message, it calls this again to ask PostgreSQL whether that transaction was committed.
+     */
     void run(Work work) throws Exception;
 
     /**

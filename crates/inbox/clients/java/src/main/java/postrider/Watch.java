@@ -30,6 +30,7 @@ final class Watch {
     final int number = ThreadLocalRandom.current().nextInt(1, Integer.MAX_VALUE);
     final long started = System.nanoTime();
     final boolean isHeartbeat;
+    final Proof proof = new Proof();
     private final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
 
     /** Null while the transaction waits for a connection. */

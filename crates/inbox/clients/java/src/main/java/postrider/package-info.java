@@ -13,7 +13,8 @@
  * <dt>Telemetry
  * <dd>Health, Metrics, Tracing, GlobalTelemetry, Outage
  * <dt>Database
- * <dd>Query, Transactions, SpringTransactions, Pool, Hikari, Loan, DatabaseUrl, UrlParts, Fallbacks
+ * <dd>Query, Transactions, SpringTransactions, SpringHooks, Pool, Hikari, Loan, Copies, Proof, CurrentCommit,
+ * DatabaseUrl, UrlParts, Fallbacks
  * <dt>Outbox
  * <dd>Outbox, EventChecks, Cause
  * <dt>Watchdog

@@ -192,7 +192,7 @@ class ApplicationTest {
             processor.runDue((message, database) -> { });
             processor.process(message(1), (message, database) -> { });
         }
-        assertEquals(List.of(false, true), recorded);
+        assertEquals(List.of(false, true, true), recorded); // The last transaction proves the commit.
     }
 
     /** A framework inspects the members of its beans, which loads every type that they name. */

@@ -9,6 +9,7 @@ import com.zaxxer.hikari.HikariDataSource;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -21,6 +22,7 @@ import org.junit.jupiter.api.parallel.ExecutionMode;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.DefaultTransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
@@ -88,6 +90,40 @@ class DeadlinesTest {
                 proxy.silence();
             }
         });
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aFailureBeforeTheDeadlineKeepsItsOwnError() throws Exception {
+        var job = new Job(Subject.message(), null);
+        try (var processor = processor(spring)) {
+            processor.runner.advance(List.of(job), (message, database) -> {
+                proxy.silence();
+                Subject.FAIL.handle(message, database);
+            });
+        }
+        assertEquals(Result.Kind.LOST, job.result.kind());
+        assertEquals(Subject.FAILURE, job.result.text());
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aCutBeforeTheQuestionCostsNoAttempt() throws Exception {
+        var caller = Thread.currentThread();
+        var manager = new JdbcTransactionManager(pool) {
+            private static final long serialVersionUID = 1;
+
+            @Override
+            protected void doCommit(DefaultTransactionStatus status) {
+                super.doCommit(status);
+                if (Thread.currentThread() == caller && calls.incrementAndGet() == 1) {
+                    proxy.silence();
+                }
+            }
+        };
+        try (var processor = processor(new SpringTransactions(manager, pool))) {
+            assertEquals(Verdict.DUPLICATE, processor.process(Subject.message(), Subject.SUCCEED));
+        }
     }
 
     @Test
