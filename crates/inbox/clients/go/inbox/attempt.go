@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -15,9 +14,6 @@ import (
 const turns = 30 * time.Second
 
 var errContended = errors.New("another transaction holds this message or its aggregate")
-
-// The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table.
-var interference = []string{"55P03", "57014", "42P07"}
 
 // attempt runs handlers in an inbox transaction, and says how that has ended for each message. It is safe for
 // concurrent use, as long as each job has one caller at a time.
@@ -83,7 +79,8 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 	return results
 }
 
-// handle claims, handles and commits. It returns an error if it has not reached a handler, or if ctx has ended.
+// handle claims, handles and commits. It returns an error if it has not reached a handler, if the outcome is unknown,
+// or if ctx has ended.
 func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[T], r *record) ([]jobResult, error) {
 	first := jobs[0]
 	c, err := a.claimOf(first)
@@ -106,13 +103,18 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 		return r.handleAll(t, a.inbox, c.inOrder, jobs, func(j *job) error {
 			lent, takeBack := lend(argument, t.session)
 			defer takeBack()
-			return t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
+			err := t.runHandler(func(ctx context.Context) error { return a.call(ctx, handler, j.message, lent) })
+			r.failedByItself = err != nil && !t.wasAborted()
+			return err
 		})
 	})
 	switch {
 	case err == nil:
 		return r.claimed, nil
-	case ctx.Err() != nil, err == errNoAnswer:
+	case ctx.Err() != nil:
+		return nil, err
+	case r.failure != nil && r.failedByItself:
+	case err == errNoAnswer, errors.Is(err, errCrowded), errors.Is(err, errUnknownOutcome):
 		return nil, err
 	case r.failure != nil:
 	case r.suspect == suspectDatabase:
@@ -123,8 +125,8 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 	default: // The commit failed.
 		r.failure = &jobResult{first, afterHandler(err, isDisconnection(err))}
 	}
-	if failed := r.failure.result; r.failure.job != first && failed.kind == kindFailed && slices.Contains(interference, sqlstate(failed.err)) {
-		a.split(failed.err)
+	if !r.failureCounts() {
+		a.split(r.failure.result.err)
 		return nil, nil
 	}
 	return []jobResult{*r.failure}, nil
@@ -148,9 +150,9 @@ func (a *attempt[T]) claimAnd(ctx context.Context, j *job, c claim, r *record, t
 		readCommitted := a.fallbacks.readCommitted.Load()
 		// database/sql needs a round trip for each statement of the setup.
 		r.oneCall = !a.ownPool && !a.fallbacks.avoidOneCall.Load() && !readOnly && !readCommitted && !takeTurn
-		err := supervise(ctx, a.watchdog, a.database, func(argument T, t *watch) error {
+		err := transactAndProve(ctx, a.calls, a.database, func(argument T, t *watch) error {
 			*r = record{oneCall: r.oneCall} // A Database may repeat its transaction.
-			verdict, err := t.fetch(a.opening(t, c, timeout, r.oneCall, readCommitted, takeTurn))
+			verdict, err := t.fetchWithTicket(a.opening(t, c, timeout, r.oneCall, readCommitted, takeTurn))
 			if err = cmp.Or(err, Verdict(verdict).err()); err != nil {
 				return err
 			}

@@ -18,7 +18,7 @@ const (
 	lockWait = 3 * time.Second
 )
 
-// calls runs the library's short transactions.
+// calls runs the library's short transactions, and proves each commit that can lead to an acknowledgement.
 type calls struct {
 	inbox     Inbox
 	config    Options
@@ -28,19 +28,55 @@ type calls struct {
 	watchdog  *watchdog
 }
 
+// transactAndProve runs work in a transaction. If work has fetched a ticket, it returns nil only when the server has
+// confirmed the commit.
+func transactAndProve[T any](ctx context.Context, c *calls, database transactor[T], work func(T, *watch) error) error {
+	var p *proof
+	err := supervise(ctx, c.watchdog, database, func(argument T, t *watch) error {
+		t.proof = proof{repeated: p != nil}
+		p = &t.proof
+		return work(argument, t)
+	})
+	if err != nil {
+		return err
+	}
+	return p.confirm(func(question statement) (string, error) { return c.askAboutCommit(ctx, question) })
+}
+
+// askAboutCommit sends no setup, which could fail in the transaction of a test. The question takes no lock.
+func (c *calls) askAboutCommit(ctx context.Context, question statement) (answer string, err error) {
+	// A shutdown lets a commit finish, which would be in vain without the answer.
+	ctx, cancel := withGrace(ctx, grace)
+	defer cancel()
+	err = c.transact(ctx, func(t *watch) (err error) {
+		answer, err = t.fetch(nil, question)
+		return err
+	})
+	return answer, err
+}
+
 // fetch runs a query in a transaction of its own.
 func (c *calls) fetch(ctx context.Context, query string, arguments ...any) (string, error) {
-	return c.call(ctx, 0, statement{query, arguments})
+	return c.call(ctx, callOptions{}, statement{query, arguments})
 }
 
 // fetchImpatiently is like fetch, but waits only briefly for a lock.
 func (c *calls) fetchImpatiently(ctx context.Context, query string, arguments ...any) (string, error) {
-	return c.call(ctx, lockWait, statement{query, arguments})
+	return c.call(ctx, callOptions{lockLimit: lockWait}, statement{query, arguments})
 }
 
-func (c *calls) call(ctx context.Context, lockLimit time.Duration, query statement) (value string, err error) {
+type callOptions struct {
+	lockLimit  time.Duration
+	needsProof bool // An acknowledgement can follow the call.
+}
+
+func (c *calls) call(ctx context.Context, options callOptions, query statement) (value string, err error) {
 	err = c.transact(ctx, func(t *watch) (err error) {
-		value, err = t.fetch(setup(t, true, limits{c.timeout(), lockLimit, shortIdleLimit}), query)
+		fetch := t.fetch
+		if options.needsProof {
+			fetch = t.fetchWithTicket
+		}
+		value, err = fetch(setup(t, true, limits{c.timeout(), options.lockLimit, shortIdleLimit}), query)
 		return err
 	})
 	return value, err

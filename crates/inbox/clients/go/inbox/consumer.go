@@ -24,7 +24,7 @@ func (i Inbox) ConsumeWith(ctx context.Context, handler HandlerOf[pgx.Tx], optio
 	if err != nil {
 		return err
 	}
-	defer connections.close()
+	defer connections.closeForGood()
 	return consume(ctx, i, connections, handler, options)
 }
 

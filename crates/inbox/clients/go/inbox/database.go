@@ -3,10 +3,14 @@ package inbox
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"reflect"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 )
+
+var errNoWork = errors.New("the Database function has returned nil without running its work: it must call work in each transaction")
 
 // SQLTx is a transaction of database/sql: a [*sql.Tx], or the Statement.ConnPool of a GORM transaction.
 type SQLTx interface {
@@ -17,6 +21,9 @@ type SQLTx interface {
 // Database calls work in a new transaction, and commits unless work returns an error. The first argument of work
 // goes to the handler, and the library runs its SQL on the second. Several calls can be in progress at once.
 // It must begin the transaction with ctx, through which the library ends a wait or discards the connection.
+//
+// The library also calls it for its own transactions. In one of those, it asks PostgreSQL whether a handler's
+// transaction was committed.
 type Database[T any] func(ctx context.Context, work func(T, SQLTx) error) error
 
 // SQL returns a Database whose handlers receive a [*sql.Tx].
@@ -27,8 +34,9 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 			return err
 		}
 		defer func() { _ = conn.Close() }()
+		t, isWatched := ctx.Value(watchKey{}).(*watch)
 		// A handler can call this function with the context of a transaction that already has its session.
-		if t, isWatched := ctx.Value(watchKey{}).(*watch); isWatched && t.session == nil {
+		if isWatched && t.session == nil {
 			defer t.setConnection(nil)
 			_ = conn.Raw(func(raw any) error {
 				if driver, isPgx := raw.(interface{ Conn() *pgx.Conn }); isPgx {
@@ -45,8 +53,27 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 		if err := work(tx, tx); err != nil {
 			return err
 		}
-		return tx.Commit()
+		if err := tx.Commit(); err != nil || !isWatched || !t.runsIn(tx) {
+			return err
+		}
+		t.update(t.restartWait)
+		return t.proof.confirm(func(question statement) (string, error) { return askOn(ctx, conn, question) })
 	}
+}
+
+// askOn asks about a commit on the connection that has sent it, which normally takes one round trip.
+func askOn(ctx context.Context, conn *sql.Conn, question statement) (string, error) {
+	answer, err := fetchValue(ctx, conn, question)
+	if answer != "unknown" {
+		return answer, err
+	}
+	// A pooler can send a query outside a transaction to a standby.
+	tx, err := conn.BeginTx(ctx, nil)
+	if err != nil {
+		return "", err
+	}
+	defer func() { _ = tx.Rollback() }()
+	return fetchValue(ctx, tx, question)
 }
 
 // statement is a query for one value, which may be null.
@@ -62,6 +89,8 @@ type session interface {
 	fetch(ctx context.Context, setup []statement, query statement) (string, error)
 	// finish runs the transaction's last statement, and may send the commit with it.
 	finish(ctx context.Context, text string) error
+	// isBusy reports whether a result or a COPY is still open. Call it only after a statement has failed.
+	isBusy(ctx context.Context) bool
 	// look returns the signs of life since the previous call. The watchdog calls it while the session is in use.
 	// During a handler, it passes how often the contexts of the transaction have been used.
 	look(handlerUses *int64) signs
@@ -77,15 +106,27 @@ type signs struct {
 	traffic  bool // Bytes that move during a statement would be seen.
 }
 
-// transactor is a Database for either kind of driver.
+// transactor is a Database for either kind of driver. It returns nil only if the last call of work has.
 type transactor[T any] interface {
 	transact(t *watch, work func(T, session) error) error
 }
 
 func (d Database[T]) transact(t *watch, work func(T, session) error) error {
-	return protect("the Database function", func() error {
-		return d(t, func(argument T, tx SQLTx) error { return work(argument, &sqlSession{tx: tx, inner: unwrap(tx)}) })
+	workErr := errNoWork
+	err := protect("the Database function", func() error {
+		return d(t, func(argument T, tx SQLTx) error {
+			workErr = errNoWork // The function may recover from a panic.
+			workErr = work(argument, &sqlSession{tx: tx, inner: unwrap(tx)})
+			return workErr
+		})
 	})
+	if err != nil && !errors.Is(err, pgx.ErrTxCommitRollback) {
+		return err
+	}
+	if err != nil && workErr == nil {
+		return errNotCommitted
+	}
+	return workErr // The function may have swallowed an error.
 }
 
 type sqlSession struct {
@@ -134,6 +175,20 @@ func (s *sqlSession) look(handlerUses *int64) signs {
 	return signs{waiting: waitingNo, answered: answered}
 }
 
+// isBusy recognizes only pgx. That driver reports a busy connection like a broken one, except when it is asked to
+// prepare a statement. It sends nothing in either case, and does not export the error.
+func (s *sqlSession) isBusy(ctx context.Context) bool {
+	if s.inner == nil {
+		return false
+	}
+	prepared, err := s.inner.PrepareContext(ctx, "select 'postrider'")
+	if err == nil {
+		_ = prepared.Close()
+		return false
+	}
+	return strings.Contains(err.Error(), "conn busy")
+}
+
 func (s *sqlSession) exec(ctx context.Context, text string, arguments ...any) error {
 	_, err := s.tx.ExecContext(ctx, text, arguments...)
 	return err
@@ -149,7 +204,11 @@ func (s *sqlSession) fetch(ctx context.Context, setup []statement, query stateme
 			return "", err
 		}
 	}
+	return fetchValue(ctx, s.tx, query)
+}
+
+func fetchValue(ctx context.Context, db SQLTx, query statement) (string, error) {
 	var value sql.NullString
-	err := s.tx.QueryRowContext(ctx, query.text, query.arguments...).Scan(&value)
+	err := db.QueryRowContext(ctx, query.text, query.arguments...).Scan(&value)
 	return value.String, err
 }

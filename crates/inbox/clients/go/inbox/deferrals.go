@@ -62,8 +62,9 @@ func (d *deferrals) deferDelivery(ctx context.Context, j *job) (string, error) {
 	id, properties := m.usableID(), encodeProperties(m)
 	aggregate, seq, _ := d.inbox.position(j.message.Message, true) // The claim has reported the error.
 	call := func(text string) (string, error) {
-		return d.fetch(ctx, query, d.inbox.Consumer, id, m.Body, properties, d.config.RetryFor.Microseconds(),
-			j.step.reason, text, d.queue, d.inbox.Source, aggregate, seq)
+		arguments := []any{d.inbox.Consumer, id, m.Body, properties, d.config.RetryFor.Microseconds(),
+			j.step.reason, text, d.queue, d.inbox.Source, aggregate, seq}
+		return d.call(ctx, callOptions{needsProof: true}, statement{query, arguments})
 	}
 	state, err := withStorable(j.step.cause.text, call)
 	if isUnrepresentable(err) {
@@ -73,7 +74,7 @@ func (d *deferrals) deferDelivery(ctx context.Context, j *job) (string, error) {
 	return state, err
 }
 
-// settle ends a retry.
+// settle ends a retry. It needs no proof, because the message stays in the database if this transaction is lost.
 func (d *deferrals) settle(ctx context.Context, j *job) (string, error) {
 	const query = `select postrider.inbox_settle($1, $2, $3::bigint * interval '1 microsecond',
 		nullif($4::text, ''), nullif($5::text, ''))`

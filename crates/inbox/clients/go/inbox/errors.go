@@ -25,7 +25,7 @@ func describe(err error) string {
 // describeFailure returns the text to store for a handler's error. It starts with the type, unless the error is
 // one of this package.
 func describeFailure(err error) string {
-	if err == nil || errors.Is(err, ErrPoison) || errors.Is(err, errEnded) {
+	if err == nil || errors.Is(err, ErrPoison) || errors.Is(err, errEnded) || errors.Is(err, errLeftOpen) || errors.Is(err, errNotCommitted) {
 		return describe(err)
 	}
 	return errorType(err) + ": " + describe(err)
@@ -142,7 +142,7 @@ func isStandby(err error) bool {
 // isDisconnection reports whether a statement has failed because its connection did.
 func isDisconnection(err error) bool {
 	code := sqlstate(err)
-	return err != nil && (code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P"))
+	return err != nil && !errors.Is(err, errNotCommitted) && (code == "" || strings.HasPrefix(code, "08") || strings.HasPrefix(code, "57P"))
 }
 
 // mayLackRoom reports whether the error can mean that a pool, a pooler or the server has no connection to spare.

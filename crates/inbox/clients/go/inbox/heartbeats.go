@@ -19,6 +19,8 @@ const (
 	heartbeatInterval = 3 * time.Second
 	// After a dead connection, another try must fit into those 20 seconds.
 	heartbeatLimit = 10 * time.Second
+	// How long a close waits for a heartbeat, whose commit cannot be cancelled.
+	heartbeatWait = time.Second
 	// A transaction needs heartbeats from this age on.
 	slowAfter = time.Second
 	// Limits the list during a long outage. Heartbeats take the other sessions for frozen if they block anything.
@@ -74,6 +76,7 @@ from login`
 type heartbeats struct {
 	next      time.Duration
 	cancel    context.CancelFunc // Ends the one that is running, and is nil if there is none.
+	ended     <-chan struct{}    // Closed at the end of the latest one.
 	abandoned []int32            // The numbers of aborted transactions, whose sessions may still hold locks.
 }
 
@@ -100,7 +103,7 @@ func (w *watchdog) scheduleHeartbeat() {
 	}
 	ctx, cancel := context.WithCancel(untraced(context.Background()))
 	h.next, h.cancel = w.now+heartbeatInterval, cancel
-	go func() {
+	h.ended = background(func() {
 		defer cancel()
 		if w.observe(ctx) {
 			w.lookForFrozen(ctx)
@@ -108,7 +111,7 @@ func (w *watchdog) scheduleHeartbeat() {
 		w.mutex.Lock()
 		defer w.mutex.Unlock()
 		h.cancel = nil
-	}()
+	})
 }
 
 // observed identifies a session for observeSQL.

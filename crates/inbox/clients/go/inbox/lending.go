@@ -3,6 +3,7 @@ package inbox
 import (
 	"context"
 	"sync"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -17,17 +18,70 @@ func lend[T any](argument T, s session) (lent T, takeBack func()) {
 		return argument, func() {}
 	}
 	l := &loan{owner: c}
-	return any(lentTx{c.tx, l}).(T), func() {
-		l.mutex.Lock() // This waits for a statement that is running.
-		defer l.mutex.Unlock()
-		l.returned = true
+	l.unused.L = &l.mutex
+	return any(lentTx{c.tx, l}).(T), l.takeBack
+}
+
+// How often, and after which pause, a result must be found open and unused before it is taken away. Meanwhile a
+// goroutine can get from QueryRow to Scan, or from one row to the next.
+const (
+	busyLooks = 20
+	busyPause = 10 * time.Millisecond
+)
+
+type loanStage int
+
+const (
+	loanOpen    loanStage = iota
+	loanClosing           // The handler has returned. A result can still be read, but no statement can begin.
+	loanEnded
+)
+
+type loan struct {
+	owner  *pooled
+	mutex  sync.Mutex
+	stage  loanStage
+	calls  int       // Those that are running. They can be nested, because pgx calls the application back.
+	unused sync.Cond // Signals that the last of them has ended.
+}
+
+// enter begins a call, unless the loan is past the last stage that allows it.
+func (l *loan) enter(last loanStage) bool {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if l.stage > last {
+		return false
+	}
+	l.calls++
+	return true
+}
+
+func (l *loan) leave() {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	if l.calls--; l.calls == 0 {
+		l.unused.Signal()
 	}
 }
 
-type loan struct {
-	owner    *pooled
-	mutex    sync.RWMutex
-	returned bool
+// takeBack waits for a statement that is running, and ends the loan. A result that nobody reads stays open.
+func (l *loan) takeBack() {
+	for look := 1; !l.tryToEnd(look == busyLooks); look++ {
+		time.Sleep(busyPause)
+	}
+}
+
+func (l *loan) tryToEnd(evenIfBusy bool) bool {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+	l.stage = loanClosing
+	for l.calls > 0 {
+		l.unused.Wait()
+	}
+	if evenIfBusy || !l.owner.conn.PgConn().IsBusy() {
+		l.stage = loanEnded
+	}
+	return l.stage == loanEnded
 }
 
 // lentTx is a transaction or a savepoint whose methods return [pgx.ErrTxClosed] once its handler has returned.
@@ -38,11 +92,10 @@ type lentTx struct {
 
 // use returns the transaction for one call, and a function that ends the call.
 func (t lentTx) use() (pgx.Tx, func()) {
-	t.loan.mutex.RLock()
-	if t.loan.returned {
-		return t.loan.owner.ended, t.loan.mutex.RUnlock
+	if !t.loan.enter(loanOpen) {
+		return t.loan.owner.ended, func() {}
 	}
-	return t.Tx, t.loan.mutex.RUnlock
+	return t.Tx, t.loan.leave
 }
 
 func (t lentTx) Begin(ctx context.Context) (pgx.Tx, error) {
@@ -76,7 +129,7 @@ func (t lentTx) CopyFrom(ctx context.Context, table pgx.Identifier, columns []st
 func (t lentTx) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	tx, done := t.use()
 	defer done()
-	return tx.SendBatch(ctx, batch)
+	return lentBatch{tx.SendBatch(ctx, batch), t.loan}
 }
 
 func (t lentTx) Prepare(ctx context.Context, name, sql string) (*pgconn.StatementDescription, error) {
@@ -94,13 +147,14 @@ func (t lentTx) Exec(ctx context.Context, sql string, arguments ...any) (pgconn.
 func (t lentTx) Query(ctx context.Context, sql string, arguments ...any) (pgx.Rows, error) {
 	tx, done := t.use()
 	defer done()
-	return tx.Query(ctx, sql, arguments...)
+	rows, err := tx.Query(ctx, sql, arguments...)
+	return lentRows{rows, t.loan}, err
 }
 
 func (t lentTx) QueryRow(ctx context.Context, sql string, arguments ...any) pgx.Row {
 	tx, done := t.use()
 	defer done()
-	return tx.QueryRow(ctx, sql, arguments...)
+	return lentRow{tx.QueryRow(ctx, sql, arguments...), t.loan}
 }
 
 // Conn and LargeObjects return objects that cannot be made unusable, so a failure closes the connection instead.

@@ -27,6 +27,8 @@ type pool struct {
 	keep  int
 	mutex sync.Mutex
 	idle  []*pooled
+	// No connection is kept, so that a late heartbeat leaves none behind. Any other transaction opens the pool again.
+	closed bool
 }
 
 type pooled struct {
@@ -79,19 +81,19 @@ func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 	if err != nil && !isRefusal(err) {
 		c.tx = nil // The handler may have closed it.
 	} else if err == nil && c.conn.PgConn().TxStatus() != 'I' {
-		err = c.exec(ctx, "commit")
+		err = c.commit(ctx)
 	}
 	exposed := c.exposed.Swap(false)
 	if err != nil {
 		// After any other error, the same address may lead to another server because of a failover.
 		expected := errors.Is(err, errRollback) || isRefusal(err) || isConflict(err)
-		if expected && exposed {
+		if expected && (exposed || c.isBusy(ctx)) {
 			c.close()
 			return err
 		}
 		if !expected || c.exec(ctx, "rollback") != nil {
 			c.close()
-			p.close() // The idle connections have probably been lost too, and each would cost a try.
+			p.closeIdle() // The idle connections have probably been lost too, and each would cost a try.
 			return err
 		}
 	}
@@ -105,13 +107,16 @@ func (p *pool) transact(ctx *watch, work func(pgx.Tx, session) error) error {
 func (p *pool) push(c *pooled) (kept bool) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
-	if kept = len(p.idle) < p.keep; kept {
+	if kept = !p.closed && len(p.idle) < p.keep; kept {
 		p.idle = append(p.idle, c)
 	}
 	return kept
 }
 
 func (p *pool) take(ctx *watch) (*pooled, error) {
+	if !ctx.isProbe() {
+		p.setClosed(false)
+	}
 	if c := p.pop(); c != nil {
 		return c, nil
 	}
@@ -140,7 +145,27 @@ func (p *pool) pop() (c *pooled) {
 	return c
 }
 
+func (p *pool) setClosed(closed bool) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	p.closed = closed
+}
+
+// close closes the idle connections now, and the others when their transactions end.
 func (p *pool) close() {
+	p.setClosed(true)
+	p.closeIdle()
+}
+
+// closeForGood also applies to later transactions, such as those of a worker that a shutdown has not waited for.
+func (p *pool) closeForGood() {
+	p.mutex.Lock()
+	p.keep = 0
+	p.mutex.Unlock()
+	p.closeIdle()
+}
+
+func (p *pool) closeIdle() {
 	for c := p.pop(); c != nil; c = p.pop() {
 		c.close()
 	}
@@ -151,6 +176,16 @@ func (c *pooled) exec(ctx context.Context, text string, arguments ...any) error 
 	return err
 }
 
+// commit checks the tag, because the server raises no error when it rolls an aborted transaction back instead.
+func (c *pooled) commit(ctx context.Context) error {
+	tag, err := c.conn.Exec(ctx, "commit")
+	if err == nil && tag.String() != "COMMIT" {
+		return errNotCommitted
+	}
+	return err
+}
+
+// finish proves the commit by its statement, which fails unless the transaction is intact.
 func (c *pooled) finish(ctx context.Context, text string) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -188,6 +223,8 @@ func (c *pooled) close() {
 	defer cancel()
 	_ = c.conn.Close(ctx) // The socket is closed even if this fails.
 }
+
+func (c *pooled) isBusy(context.Context) bool { return c.conn.PgConn().IsBusy() }
 
 func (c *pooled) identity() any { return c }
 

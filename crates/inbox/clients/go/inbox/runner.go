@@ -54,7 +54,7 @@ func newRunner[T any](inbox Inbox, database transactor[T], config Options) (*run
 	c := &calls{inbox: inbox, config: config, fallbacks: fallbacks{logger: config.Logger}}
 	_, c.ownPool = any(database).(*pool)
 	c.transact = func(ctx context.Context, work func(*watch) error) error {
-		return supervise(ctx, c.watchdog, database, func(_ T, t *watch) error { return work(t) })
+		return transactAndProve(ctx, c, database, func(_ T, t *watch) error { return work(t) })
 	}
 	r := &runner[T]{calls: c, reporter: newReporter(inbox.Consumer, config)}
 	c.watchdog = newWatchdog(c, &r.reporter.problems)

@@ -40,7 +40,8 @@ func (f failures) save(ctx context.Context, j *job) (result, error) {
 		return result{}, err
 	}
 	answer, err := withStorable(j.step.cause.text, func(text string) (string, error) {
-		return f.fetchImpatiently(ctx, query, f.inbox.Consumer, j.message.ID, text, f.inbox.Source)
+		arguments := []any{f.inbox.Consumer, j.message.ID, text, f.inbox.Source}
+		return f.call(ctx, callOptions{lockLimit: lockWait, needsProof: true}, statement{query, arguments})
 	})
 	if isAboutTheMessage(err) {
 		return invalid(err), nil

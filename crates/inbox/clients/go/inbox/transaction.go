@@ -30,6 +30,7 @@ var gone = []string{"34000", "3B001", "25P01"}
 var (
 	errRollback = errors.New("rolled back by the inbox")
 	errEnded    = errors.New("the handler committed or rolled back, and may have written outside the transaction")
+	errLeftOpen = errors.New("the handler has left a result or a COPY open: finish or close it before you return")
 )
 
 // record is what has happened in one transaction.
@@ -39,6 +40,9 @@ type record struct {
 	reached int         // How many jobs after the first it has begun to claim.
 	suspect suspect
 	failure *jobResult // Of a handler.
+
+	handlers       int  // How many have been called.
+	failedByItself bool // The failure is not the result of an abort by the watchdog, even if one has followed.
 }
 
 // suspect is whom an error of a statement or of the commit concerns from now on.
@@ -57,6 +61,14 @@ func (r *record) claim(j *job, verdict string) {
 // reach notes that the transaction now involves the job with this index, which is not the first.
 func (r *record) reach(jobs []*job, index int) {
 	r.suspect, r.reached, jobs[index].tried = suspectBatch, index, true
+}
+
+// failureCounts reports whether the failure is its job's result. Otherwise an earlier handler may have caused it.
+//
+// A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
+func (r *record) failureCounts() bool {
+	failed := r.failure.result
+	return r.handlers <= 1 || errors.Is(failed.err, errEnded) || failed.kind == kindConflict
 }
 
 // handleAll handles the first job, which has been claimed, and then claims and handles one job after another.
@@ -92,6 +104,7 @@ func (r *record) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, han
 			r.claim(j, verdict)
 		}
 		if r.claimed[i].result.kind == kindProcess {
+			r.handlers++
 			if err := handle(j); err != nil {
 				return r.fail(t, j, err)
 			}
@@ -102,6 +115,9 @@ func (r *record) handleAll(t *watch, inbox Inbox, inOrder bool, jobs []*job, han
 		if err := t.exec(checkClaims(r.reached)); err != nil {
 			return r.afterStatement(t, err)
 		}
+	}
+	if !slices.ContainsFunc(r.claimed, func(c jobResult) bool { return c.result.kind != kindDuplicate }) {
+		t.proof.acceptDuplicates()
 	}
 	return r.afterStatement(t, t.finish(releaseGuard))
 }
@@ -127,9 +143,19 @@ func (r *record) fail(t *watch, j *job, failure error) error {
 		// An aborted transaction without the savepoint cannot be examined, so its error has to tell.
 		code = sqlstate(failure)
 	}
-	if slices.Contains(gone, code) || errors.Is(err, sql.ErrTxDone) {
+	switch {
+	// database/sql also ends a transaction whose context has ended.
+	case slices.Contains(gone, code), errors.Is(err, sql.ErrTxDone) && t.Err() == nil:
+		r.failedByItself = true
 		r.failure = &jobResult{j, afterHandler(fmt.Errorf("%w: %w", errEnded, failure), false)}
-	} else {
+	case err != nil && sqlstate(err) == "" && t.Err() == nil && t.session.isBusy(t):
+		t.update(t.disconnect) // A rollback would have to read the rest of the result first.
+		if !r.failedByItself {
+			failure = errLeftOpen // The handler has returned nil, and the driver has refused the next statement.
+		}
+		r.failedByItself = true
+		r.failure = &jobResult{j, afterHandler(failure, false)}
+	default:
 		// pgx also closes the connection when the handler's own deadline passes, which is not an outage.
 		lost := err != nil && !aborted && !errors.Is(failure, context.DeadlineExceeded)
 		r.failure = &jobResult{j, afterHandler(failure, lost)}

@@ -17,6 +17,7 @@ type watch struct {
 	probe          probe // Zero unless the transaction is the watchdog's own.
 	started        time.Duration
 	earlierAnswers int64
+	proof          proof
 
 	// The watchdog's mutex guards the other fields.
 	phase      phase
@@ -108,6 +109,19 @@ func (t *watch) setConnection(conn *pgx.Conn) {
 	})
 }
 
+// runsIn reports whether the transaction's session has this identity.
+func (t *watch) runsIn(identity any) bool {
+	t.watchdog.mutex.Lock()
+	defer t.watchdog.mutex.Unlock()
+	return t.session != nil && t.session.identity() == identity
+}
+
+func (t *watch) wasAborted() bool {
+	t.watchdog.mutex.Lock()
+	defer t.watchdog.mutex.Unlock()
+	return t.isAborted
+}
+
 // runHandler calls a handler with a context of its own, which an abort ends only until the handler returns.
 func (t *watch) runHandler(call func(context.Context) error) error {
 	ctx := newInterruptible(t.Context)
@@ -130,6 +144,16 @@ func (t *watch) fetch(setup []statement, query statement) (string, error) {
 	t.begin(phaseLibrary)
 	value, err := t.session.fetch(t, setup, query)
 	return value, t.afterStatement(err)
+}
+
+// fetchWithTicket runs the first query of a transaction whose commit has to be proven. The library's own pool needs no
+// ticket, because it sees the server's answer to the commit.
+func (t *watch) fetchWithTicket(setup []statement, query statement) (string, error) {
+	if t.watchdog.ownPool {
+		return t.fetch(setup, query)
+	}
+	answer, err := t.fetch(setup, withTicket(query))
+	return t.proof.takeTicket(answer), err
 }
 
 func (t *watch) finish(text string) error {
@@ -167,14 +191,19 @@ func (t *watch) look() signs {
 	return s
 }
 
+// disconnect gives up the transaction's connection. The caller holds the mutex.
+func (t *watch) disconnect() {
+	if t.socket != nil {
+		_ = t.socket.Close()
+	}
+	t.interrupt()
+}
+
 // abort ends the transaction's wait. The caller holds the mutex.
 func (t *watch) abort() {
 	t.isAborted = true
 	t.restartWait()
-	if t.socket != nil {
-		_ = t.socket.Close()
-	}
-	if t.interrupt(); t.handler != nil {
+	if t.disconnect(); t.handler != nil {
 		t.handler.interrupt()
 	}
 }

@@ -117,7 +117,7 @@ func (w *watchdog) remove(t *watch, err error) error {
 		return errCrowded
 	case t.isAborted:
 		return errNoAnswer
-	case mayLackRoom(err) && !errors.Is(err, errShared) && w.isCrowded(t):
+	case mayLackRoom(err) && !errors.Is(err, errShared) && !errors.Is(err, errNoWork) && w.isCrowded(t):
 		return fmt.Errorf("%w: %s", errCrowded, describe(err)) // The SQLSTATE says nothing about the message.
 	}
 	return err
@@ -159,10 +159,16 @@ func (w *watchdog) isInTrouble() bool {
 // close ends the heartbeats, which must not keep a connection open after the consumer has ended.
 func (w *watchdog) close() {
 	w.mutex.Lock()
-	defer w.mutex.Unlock()
 	w.idleFor, w.heartbeats.abandoned = idleLimit, nil
-	if w.heartbeats.cancel != nil {
-		w.heartbeats.cancel()
+	cancel, ended := w.heartbeats.cancel, w.heartbeats.ended
+	w.mutex.Unlock()
+	if cancel == nil {
+		return
+	}
+	cancel()
+	select {
+	case <-ended:
+	case <-time.After(heartbeatWait):
 	}
 }
 
