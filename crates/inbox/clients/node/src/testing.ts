@@ -131,18 +131,26 @@ export async function deliver<T = ClientBase>(
   if ('message' in event) requireFlat(event.id, event.eventType, event.message.headers);
   const message = 'message' in event ? event.message : event;
   const job = new Job(message);
+  job.tried = true;
   const transactions = typeof database === 'function' ? database : (onPg(database) as Database<T>);
   const runner = new Runner(asInbox(inbox), transactions, { logger: { warn() {} } });
   const thrown: unknown[] = [];
   const recording: Handler<T> = async (delivered, transaction) => {
     try {
-      await handler(delivered, transaction);
+      return await handler(delivered, transaction);
     } catch (error) {
       thrown.push(error);
       throw error;
     }
   };
-  const advance = () => runner.advance([job], recording);
+  const advance = async () => {
+    for (const [, result] of await runner.attempt.run([job], recording)) {
+      // If the handler has cost the test its only connection, the error of the next step would hide this one.
+      if (result.kind === 'failed') thrown.push(result.error);
+      runner.decide(job, result);
+    }
+    if (job.step.action !== 'wait') await runner.advance([job], recording);
+  };
   const isShared = typeof database === 'function' ? nestedAdapters.has(database) : !('idleCount' in database);
   const turn = lastTurns.get(database)?.then(advance, advance) ?? advance();
   if (isShared) lastTurns.set(database, turn);

@@ -1,6 +1,8 @@
-// Tests an adapter in the project of its example. Needs ORM, and DATABASE_URL with the outbox, the inbox and `report`.
+// Tests an adapter in the project of its example. Needs ORM, CLIENTS, and DATABASE_URL with the outbox, the inbox and
+// `report`.
 
 import assert from 'node:assert/strict';
+import { createRequire } from 'node:module';
 import { after, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { inspect } from 'node:util';
@@ -74,6 +76,51 @@ const isPrisma = process.env.ORM !== 'drizzle';
 const options = { database, attempts: 2, logger: { warn() {} } };
 const message = (/** @type {string} */ id) => ({ id, body: Buffer.alloc(0) });
 const counter = async () => Number((await pool.query('select counter from report')).rows[0].counter);
+
+const { testSpoiledCommits } = await import(`${process.env.CLIENTS}/node/tests/spoilers.mjs`);
+testSpoiledCommits(process.env.ORM, { pg, Processor, pool }, { database });
+
+test('the proof takes one request, and a transaction if that has reached a standby', async (t) => {
+  const small = new pg.Pool({ connectionString, max: 1 });
+  t.after(() => small.end());
+  const questions = [];
+  let isStandby = false;
+  small.on('connect', (client) => {
+    const send = client.query.bind(client);
+    client.query = (statement, ...rest) => {
+      if (!/pg_xact_status/.test(statement.text ?? statement)) return send(statement, ...rest);
+      const isPlain = client.getTransactionStatus() === 'I';
+      questions.push(isPlain ? 'plain' : 'transaction');
+      return isStandby && isPlain ? send("select 'unknown'") : send(statement, ...rest);
+    };
+  });
+  const processor = new Processor('c', { ...options, database: onPool(small) });
+  assert.equal(await processor.process(message('primary'), async () => {}), 'process');
+  assert.deepEqual(questions.splice(0), ['plain']);
+  isStandby = true;
+  assert.equal(await processor.process(message('standby'), async () => {}), 'process');
+  assert.deepEqual(questions.splice(0), ['plain', 'transaction']);
+  assert.equal(await processor.process(message('standby'), assert.fail), 'duplicate');
+  assert.deepEqual(questions, []);
+});
+
+test('a handler that fails with an open cursor is counted, and the pool recovers', async (t) => {
+  const Cursor = createRequire(`${process.env.CLIENTS}/node/`)('pg-cursor');
+  const small = new pg.Pool({ connectionString, max: 1 });
+  t.after(() => small.end());
+  let client;
+  small.on('acquire', (acquired) => {
+    client = acquired;
+  });
+  const fail = t.mock.fn(async () => {
+    await client.query(new Cursor('select generate_series(1, 1000)')).read(1);
+    throw new Error('a bad row');
+  });
+  const processor = new Processor('c', { ...options, attempts: 1, database: onPool(small) });
+  await assert.rejects(processor.process(message('cursor'), fail), /a bad row/);
+  assert.equal(fail.mock.callCount(), 1);
+  assert.equal(await processor.process(message('after the cursor'), async () => {}), 'process');
+});
 
 test('a promise that outlives a failed handler cannot write', async () => {
   const [before, late] = [await counter(), []];

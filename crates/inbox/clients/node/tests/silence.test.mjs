@@ -45,6 +45,13 @@ const SOURCES = {
     const once = transactions(() => pool.connect());
     return { database: (work) => once(work).catch(() => once(work)) };
   },
+  // An ORM's rollback can wait for a lock of its own, which an unfinished result holds.
+  'pg pool that hangs': (pool) => {
+    const run = transactions(() => pool.connect());
+    let failures = 0;
+    const hangOnce = (error) => (failures++ === 0 ? new Promise(() => {}) : Promise.reject(error));
+    return { database: (work) => run((client) => work(client, client).catch(hangOnce)) };
+  },
   // The library does not see a connection that is passed to a callback.
   'other driver': (pool) => ({
     database: transactions(() => new Promise((resolve) => pool.connect((_, client) => resolve(client)))),
@@ -99,6 +106,16 @@ describe('deadlines', { concurrency: true }, () => {
       });
     }
 
+    // Only the other driver itself could free the connections that these attempts lose.
+    const room = source === 'other driver' ? 8 : max;
+    scenario('a failure before the silence outranks the deadline', source, room, async (processor) => {
+      const handler = async (_, client) => {
+        silence(client);
+        throw new Error('a bad row');
+      };
+      await assert.rejects(processor.process(message, handler), /a bad row/);
+    });
+
     scenario('a handler may raise its statement timeout', source, max, async (processor) => {
       let calls = 0;
       await processor.process(message, async (_, client) => {
@@ -135,6 +152,16 @@ describe('deadlines', { concurrency: true }, () => {
     });
     assert.equal(calls, 3);
   });
+
+  scenario(
+    'a failure counts although the rollback never ends',
+    'pg pool that hangs',
+    1,
+    async (processor) => {
+      const handler = () => Promise.reject(new Error('a bad row'));
+      await assert.rejects(processor.process(message, handler), /a bad row/);
+    },
+  );
 
   scenario('dead idle connections cost one deadline together', 'pg pool', 4, async (processor, pool) => {
     for (const client of await Promise.all(Array.from({ length: 4 }, () => pool.connect()))) {

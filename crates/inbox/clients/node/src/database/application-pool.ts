@@ -2,9 +2,10 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { Client, Pool, type PoolClient } from 'pg';
+import { destroy } from './open-results';
 import { Pool as OwnPool } from './own-pool';
-import type { Borrower, Source } from './source';
-import { type Database, nestedAdapters } from './sql';
+import type { Borrower, Connection, Source } from './source';
+import { type Database, nestedAdapters, plainQueries } from './sql';
 
 const current = new AsyncLocalStorage<Borrower>();
 /** The pg clients on which a transaction of the library is running. */
@@ -23,6 +24,8 @@ export function borrowing<T>(database: Database<T>): Source<T> {
       await work(transaction, sql).finally(() => inUse.delete(sql));
     });
   if (nestedAdapters.has(database)) nestedAdapters.add(source);
+  const plain = plainQueries.get(database);
+  if (plain) plainQueries.set(source, plain);
   return source;
 }
 
@@ -46,23 +49,50 @@ export function noteBorrowed(pool: Pool, borrowed: PoolClient): void {
   const [borrower, client] = [current.getStore(), borrowed as PoolClient & Client];
   // pg-native has no socket.
   if (!borrower || borrower.isInWork || !client.connection?.stream) return;
-  const { release } = client;
-  borrower.attach({
-    client,
-    discard() {
-      // Each borrower gets a new function, so this leaves the connection alone if another one has it by now.
-      if (client.release === release) destroy(client);
-      discardIdle(pool);
-    },
-    spare: () => (pool.idleCount === 0 && pool.totalCount >= pool.options.max ? outside(pool) : undefined),
-  });
+  borrower.attach(connectionOf(pool, client));
 }
 
-function destroy(client: Client): void {
-  // pg ends the process if a lost connection has no listener.
-  client.on('error', ignore);
-  client.end().catch(ignore);
-  client.connection.stream.destroy();
+function connectionOf(pool: Pool, client: PoolClient & Client): Connection {
+  const { release } = client;
+  // Each borrower gets a new function.
+  const isPassedOn = () => client.release !== release;
+  return {
+    client,
+    discard() {
+      if (!isPassedOn()) destroy(client);
+      discardIdle(pool);
+    },
+    reclaim() {
+      if (isPassedOn()) return;
+      client.release = ignore;
+      try {
+        release(true);
+      } catch {
+        // The adapter has released the connection, and is waiting for something else.
+      }
+    },
+    isPassedOn,
+    plain: withoutTransaction(pool),
+    spare: () => (pool.idleCount === 0 && pool.totalCount >= pool.options.max ? outside(pool) : undefined),
+  };
+}
+
+/** Does what `pool.query` does, but shows the connection to the watchdog. */
+function withoutTransaction(pool: Pool): Source<unknown> {
+  return async (work, borrower) => {
+    const client = (await pool.connect()) as PoolClient & Client;
+    let hasFailed = true;
+    // pg ends the process if a lost connection has no listener.
+    client.on('error', ignore);
+    try {
+      borrower.attach(connectionOf(pool, client));
+      await work(client, client);
+      hasFailed = false;
+    } finally {
+      client.off('error', ignore);
+      client.release(hasFailed);
+    }
+  };
 }
 
 function discardIdle(pool: Pool): void {

@@ -6,7 +6,7 @@ import { sqlstate, unexpected, withoutValues } from '../model/errors';
 import { ignore, noteBorrowed } from './application-pool';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
 import { RETURNED, withClient } from './revocable';
-import { ACCEPTED, type Database, nestedAdapters, type Queryable } from './sql';
+import { ACCEPTED, type Database, nestedAdapters, plainQueries, type Queryable } from './sql';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -52,7 +52,7 @@ export function withPrisma<T extends Transaction>(
   const adapter: Database<T> = (work) =>
     Object(client)[method]((tx: T) => work(tx, asQueryable(tx)), options);
   if (isNested) nestedAdapters.add(adapter);
-  return adapter;
+  return withPlainQueries(adapter, client);
 }
 
 /** Runs handlers in Drizzle's transactions. The database must use a pool of connections. */
@@ -72,11 +72,22 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
     ignoreErrors(pool);
     pool.off('acquire', ignoreErrors).on('acquire', ignoreErrors);
     if ('session' in primary) {
-      return (work) => withoutLeak(primary, (view) => view.transaction((tx) => work(tx, asQueryable(tx))));
+      const pooled: Database<T> = (work) =>
+        withoutLeak(primary, (view) => view.transaction((tx) => work(tx, asQueryable(tx))));
+      return withPlainQueries(pooled, primary);
     }
   }
   const adapter: Database<T> = (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
   if ('rollback' in database) nestedAdapters.add(adapter);
+  return withPlainQueries(adapter, primary);
+}
+
+/** Lets the library ask about a commit in one round trip. An application's wrapper may only offer transactions. */
+function withPlainQueries<T>(adapter: Database<T>, client: object): Database<T> {
+  const kind = kindOf(client);
+  if (kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle') {
+    plainQueries.set(adapter, asQueryable(client as Transaction));
+  }
   return adapter;
 }
 

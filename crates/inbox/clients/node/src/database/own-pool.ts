@@ -4,6 +4,7 @@ import { Client, type ClientBase, type ClientConfig, DatabaseError } from 'pg';
 import { describe } from '../model/errors';
 import { shuffled, within } from '../model/waiting';
 import { isConflict } from './errors';
+import { destroy } from './open-results';
 import type { Borrower, Source } from './source';
 import { fetch, Pipelined } from './sql';
 import type { DatabaseTarget } from './url';
@@ -99,8 +100,8 @@ export class Pool {
   }
 
   private destroy(client: Client): void {
-    this.disconnect(client);
-    client.connection.stream.destroy();
+    this.open.delete(client);
+    destroy(client);
   }
 
   private async disconnect(client: Client): Promise<void> {

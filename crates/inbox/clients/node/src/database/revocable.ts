@@ -4,6 +4,8 @@
  * another message.
  */
 
+import type { Client } from 'pg';
+
 type Members = Record<PropertyKey, unknown>;
 
 /** A lent client answers this property with whether its handler has returned. */
@@ -21,6 +23,13 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
   } finally {
     returned = true;
   }
+}
+
+/** The pg client of a transaction, if that shows it. pg-native does not count, because it has no socket. */
+export function clientOf(transaction: unknown): Client | undefined {
+  const members = Object(transaction);
+  const client = isDrizzle(members) ? members.session.client : members;
+  return isPg(client) && client.connection?.stream ? client : undefined;
 }
 
 function isPg(value: Members): boolean {

@@ -1,6 +1,7 @@
 /** The interface through which the library reaches a driver or an ORM, and its implementation for pg. */
 
 import { type Client, escapeLiteral, type QueryResult } from 'pg';
+import { RolledBackError } from './proof';
 
 /** Runs one statement with `$1` placeholders. A pg client has this shape. */
 export interface Queryable {
@@ -19,6 +20,9 @@ export const ACCEPTED =
 
 /** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
 export const nestedAdapters = new WeakSet<object>();
+
+/** For the library's own adapters, a way to run a statement through the ORM without BEGIN and COMMIT. */
+export const plainQueries = new WeakMap<object, Queryable>();
 
 /** A query for at most one value. Its parameters are text, which every driver can send. */
 export type Statement = [text: string, values?: (string | null)[]];
@@ -53,7 +57,9 @@ export class Pipelined implements Queryable {
 
   /** Sends a statement and COMMIT in one round trip. The commit is skipped if the statement fails. */
   async commitAfter(statement: string): Promise<void> {
-    if (!this.committed) await this.client.query(`${statement};commit`);
+    if (this.committed) return;
+    const results: QueryResult | QueryResult[] = await this.client.query(`${statement};commit`);
+    if ([results].flat().at(-1)?.command !== 'COMMIT') throw new RolledBackError();
     this.committed = true;
   }
 

@@ -1,11 +1,13 @@
 /** Runs handlers in an inbox transaction, and says how that has ended for each message. */
 
 import { randomUUID } from 'node:crypto';
+import { types } from 'node:util';
 import type { ClientBase } from 'pg';
 import { isAboutTheMessage, isConflict, isConnectionError, isTimeout } from '../database/errors';
+import { RolledBackError, UnknownOutcomeError } from '../database/proof';
 import { lend } from '../database/revocable';
 import { Pipelined } from '../database/sql';
-import { describe, EarlyError, MismatchError, PoisonError, readable, sqlstate } from '../model/errors';
+import { describe, EarlyError, MismatchError, PoisonError, readable } from '../model/errors';
 import type { Delivered, Inbox, Outcome } from '../model/message';
 import type { Settings } from '../model/options';
 import { causedBy } from '../outbox/cause';
@@ -43,8 +45,6 @@ const CONTENDED = 'another transaction holds this message or its aggregate';
 
 /** For how long batches take turns after one of them had a conflict. */
 const TURNS_MS = 30_000;
-/** The SQLSTATEs that earlier handlers of a batch can cause: two timeouts, and an existing temporary table. */
-const INTERFERENCE = ['55P03', '57014', '42P07'];
 
 /** Safe for concurrent use, as long as each job has one caller at a time. */
 export class Attempt<T> {
@@ -105,7 +105,7 @@ export class Attempt<T> {
     );
   }
 
-  /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has stopped answering. */
+  /** Claims, handles and commits. Rejects if it has not reached a handler, or the database has left the outcome open. */
   private async handle(jobs: Job[], claim: Claim, handler: Handler<T>): Promise<[Job, Result][]> {
     const [first, record, { signal }] = [jobs[0] as Job, new TransactionRecord(), this.options];
     if (first.message.redelivered && !first.noted && !first.taken) {
@@ -123,18 +123,18 @@ export class Attempt<T> {
       const committed = await this.transact(first, claim, record, work, { takeTurn });
       if (committed && !record.failure) return record.claimed;
     } catch (cause) {
-      if (cause instanceof DeadlineError && !record.wasEnded) throw cause;
+      const isOutage = [DeadlineError, CrowdedError, UnknownOutcomeError].some((it) => cause instanceof it);
+      if (isOutage && !record.failedByItself && !record.wasEnded) throw cause;
       if (!record.failure) {
         if (record.suspect === 'database') throw cause;
         if (record.suspect === 'batch') return this.split(cause);
-        record.fail(first, cause, isConnectionError(cause) ? 'lost' : 'open');
+        const isLost = isConnectionError(cause) && !(cause instanceof RolledBackError);
+        record.fail(first, cause, isLost ? 'lost' : 'open');
       }
     }
     // A handler can give up because the loop is stopping.
     if (!record.failure || (signal?.aborted && !record.wasEnded)) return [];
-    const [job, { kind, error }] = record.failure;
-    const mayBeInnocent = kind === 'failed' && INTERFERENCE.includes(sqlstate(error));
-    return job !== first && mayBeInnocent ? this.split(error) : [record.failure];
+    return record.failureCounts ? [record.failure] : this.split(record.failure[1].error);
   }
 
   /** Throws `PoisonError` if the message cannot be claimed. */
@@ -163,10 +163,10 @@ export class Attempt<T> {
     work: Work<T>,
     { takeTurn = false, timeoutMs = this.calls.timeoutMs },
   ): Promise<boolean> {
-    const { fallbacks, watchdog } = this.calls;
+    const { fallbacks } = this.calls;
     const { readCommitted } = fallbacks;
     try {
-      await watchdog.transact(async (transaction, watch) => {
+      await this.calls.transact(async (transaction, watch) => {
         // An ORM needs a round trip for each statement of the setup.
         record.oneCall = !(
           watch.sql instanceof Pipelined ||
@@ -184,7 +184,7 @@ export class Attempt<T> {
                 ...GUARD,
               ],
             ];
-        const verdict = await watch.fetch(claimStatement(claim, source), statements);
+        const verdict = await watch.fetchWithTicket(claimStatement(claim, source), statements);
         this.reporter.health?.clear('database');
         if (verdict === 'defer') throw DEFER;
         shouldProcess(verdict);
@@ -205,11 +205,10 @@ export class Attempt<T> {
     const message = this.store.inOrder
       ? decodeMessage(job.properties, Buffer.from(job.message.body))
       : job.message;
+    const call = async (lent: T) => requireFinished(await handler(message, lent));
     const handle = () =>
       inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
-        causedBy(message, () => lend(transaction, (lent) => handler(message, lent))).catch((error) =>
-          Promise.reject(readable(error)),
-        ),
+        causedBy(message, () => lend(transaction, call)).catch((error) => Promise.reject(readable(error))),
       );
     return this.reporter.metrics?.measure(handle) ?? handle();
   }
@@ -229,7 +228,16 @@ export class Attempt<T> {
   }
 }
 
-/** Classifies an error of the claim. */
+/** Looks at the result, because a wrapper can hide that the handler is a generator function. */
+function requireFinished(result: unknown): void {
+  if (types.isGeneratorObject(result)) {
+    throw new TypeError(
+      'the handler returned a generator, which did not run: use an async function without yield',
+    );
+  }
+}
+
+/** Classifies an error of the claim, or an outage. */
 function beforeHandler(error: unknown): Result {
   if (error === DEFER) return { kind: 'behind' };
   const text = describeOutage(error);

@@ -118,10 +118,10 @@ export class Deferrals<T> extends Store<T> {
       ],
     ];
     const nameless = defer("the database's encoding cannot represent the id or aggregate", null, null);
-    return this.calls.callWithContent([defer(text), defer(asAscii(text)), nameless]);
+    return this.calls.callWithContent([defer(text), defer(asAscii(text)), nameless], { needsProof: true });
   }
 
-  /** Ends a retry. */
+  /** Ends a retry. This needs no proof, because the message stays in the database if the transaction is lost. */
   private settle({ step }: Job, { number, attempt }: Taken, text: string): Promise<string> {
     const values = [number, attempt, this.retryFor, step.reason ?? null];
     const settle = (error: string): Statement => [SETTLE, [...values, error || null]];

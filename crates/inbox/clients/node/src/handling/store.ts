@@ -112,7 +112,10 @@ export class Failures<T> extends Store<T> {
     ];
     const text = job.step.cause?.text ?? '';
     try {
-      const counted = await this.calls.callWithContent([record(text), record(asAscii(text))], IMPATIENT);
+      const counted = await this.calls.callWithContent([record(text), record(asAscii(text))], {
+        ...IMPATIENT,
+        needsProof: true,
+      });
       job.noted = false;
       return counted ? { kind: 'counted', ...parseCount(...counted.split(' ')) } : { kind: 'handled' };
     } catch (error) {

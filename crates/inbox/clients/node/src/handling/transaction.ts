@@ -26,6 +26,7 @@ const CLAIM_NEXT = 'fetch postrider_claims';
 const GONE = ['34000', '3B001', '25P01'];
 
 const ENDED = 'the handler committed or rolled back, and may have written outside the transaction';
+const LEFT_OPEN = 'the handler has left a result or a COPY open: finish or close it before you return';
 
 /** Leaves a transaction without a commit. */
 export const ROLLBACK = new Error('rolled back by the inbox');
@@ -45,11 +46,24 @@ export class TransactionRecord {
   failure?: [Job, Result];
   /** The handler has committed or rolled back. No outage or shutdown excuses that. */
   wasEnded = false;
+  /** The handler has failed before the watchdog gave up its connection, so that is not the cause. */
+  failedByItself = false;
+  /** How many handlers have been called. */
+  handlers = 0;
+
+  /**
+   * Whether the failure is the job's result. Otherwise an earlier handler may have caused it. A handler that has ended
+   * the transaction must not run again, and a conflict costs no attempt anyway.
+   */
+  get failureCounts(): boolean {
+    return this.handlers <= 1 || this.wasEnded || this.failure?.[1].kind === 'conflict';
+  }
 
   /** Records the first claim. It forgets an earlier run, because a `Database` may repeat the transaction by itself. */
   start(job: Job, verdict: Outcome): void {
     this.claimed = [[job, { kind: verdict }]];
     [this.suspect, this.failure, this.wasEnded] = ['database', undefined, false];
+    [this.failedByItself, this.handlers] = [false, 0];
   }
 
   /** Records an error of the handler or the commit. */
@@ -97,15 +111,18 @@ export async function handleAll(
       }
       if (record.claimed.at(-1)?.[1].kind === 'process') {
         inHandler = true;
-        await watch.handle(() => handle(job));
+        await callHandler(watch, job, handle, record);
         inHandler = false;
         if (record.suspect === 'database') record.suspect = 'handler';
       }
     }
     if (fetched > 0) await watch.fetch(checkClaims(fetched));
+    if (record.claimed.every(([, { kind }]) => kind === 'duplicate')) watch.proof.waiveForDuplicates();
     watch.proceed('commit');
     await (sql instanceof Pipelined ? sql.commitAfter(RELEASE_GUARD) : watch.fetch([RELEASE_GUARD]));
   } catch (cause) {
+    // The failure is recorded, and no connection is left to examine.
+    if (cause === ROLLBACK || (record.failedByItself && watch.isAborted)) throw ROLLBACK;
     // The statement after a handler fails like this if the handler has broken or ended the transaction.
     const blamed = inHandler || ['', '25P02', '34000'].includes(sqlstate(cause));
     const [job, { kind }] = record.claimed.at(-1) as [Job, Result];
@@ -114,6 +131,31 @@ export async function handleAll(
     record.fail(job, cause, await examine(sql, record.oneCall, cause));
     throw ROLLBACK;
   }
+}
+
+/** If the handler leaves its connection unusable, this closes that, records the failure and throws `ROLLBACK`. */
+async function callHandler(
+  watch: Watch,
+  job: Job,
+  handle: (job: Job) => Promise<unknown>,
+  record: TransactionRecord,
+): Promise<void> {
+  record.handlers += 1;
+  await watch.handle(async () => {
+    try {
+      await handle(job);
+    } catch (error) {
+      record.failedByItself = !watch.isAborted;
+      record.fail(job, error, 'lost'); // This stands if the watchdog has to end one of the next waits.
+    }
+  });
+  const failure = record.failure?.[1];
+  if (await watch.closeIfLeftOpen()) {
+    record.failedByItself = true;
+    record.fail(job, failure ? failure.error : new Error(LEFT_OPEN), 'open');
+    throw ROLLBACK;
+  }
+  if (failure) throw failure.error;
 }
 
 /** Prepares the claims of the jobs before the first that cannot be claimed, and returns their number. */

@@ -1,14 +1,16 @@
-/** The library's short transactions. */
+/** The library's short transactions, and the proof of each commit that leads to an acknowledgement. */
 
 import { Fallbacks } from '../database/fallbacks';
-import type { Source } from '../database/source';
-import { nestedAdapters, type Statement } from '../database/sql';
-import { sqlstate } from '../model/errors';
+import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError } from '../database/proof';
+import type { Connection, Source } from '../database/source';
+import { nestedAdapters, plainQueries, type Statement } from '../database/sql';
+import { describe, sqlstate } from '../model/errors';
 import type { Log } from '../telemetry/log';
 import type { HasHealth } from '../telemetry/status';
 import { Heartbeats } from './heartbeats';
-import { Watchdog } from './patrol';
+import { Watchdog, type Work } from './patrol';
 import { setup } from './setup';
+import { CrowdedError } from './watch';
 
 /** The database's encoding cannot represent a text. */
 const UNTRANSLATABLE = ['22P05', '22021'];
@@ -24,6 +26,8 @@ interface CallOptions {
   bind?: boolean;
   /** Waits only briefly for a lock. */
   isImpatient?: boolean;
+  /** An acknowledgement can follow the call, so the server has to confirm its commit. */
+  needsProof?: boolean;
 }
 
 export class Calls<T> {
@@ -32,7 +36,12 @@ export class Calls<T> {
   readonly watchdog: Watchdog<T>;
   readonly heartbeats: Heartbeats<T>;
 
-  constructor(source: Source<T>, timeoutMs: number, reporter: Log & HasHealth, signal?: AbortSignal) {
+  constructor(
+    private readonly source: Source<T>,
+    timeoutMs: number,
+    reporter: Log & HasHealth,
+    signal?: AbortSignal,
+  ) {
     this.timeoutMs = Math.ceil(timeoutMs);
     this.fallbacks = new Fallbacks(reporter, (statement) => this.call(statement));
     // A heartbeat would run inside the transaction that it is meant to observe.
@@ -41,15 +50,28 @@ export class Calls<T> {
     this.heartbeats = new Heartbeats(this.watchdog, this.timeoutMs, this.fallbacks, reporter);
   }
 
+  /** If the work has fetched a ticket, this resolves only when the server has confirmed the commit. */
+  async transact(work: Work<T>): Promise<void> {
+    const { proof, connection } = await this.watchdog.transact(work);
+    if (!proof.ticket) return;
+    const answer = await this.askAbout(proof.ticket, connection).catch((error) => {
+      throw error instanceof CrowdedError ? error : new UnknownOutcomeError(describe(error));
+    });
+    const meaning = meaningOf(answer);
+    if (meaning === 'rolled_back') throw new RolledBackError();
+    if (meaning === 'unknown') throw new UnknownOutcomeError(`its status is ${answer || 'unknown'}`);
+  }
+
   /** Runs a statement in a READ COMMITTED transaction of its own, and returns its value. */
-  async call(statement: Statement, { bind, isImpatient }: CallOptions = {}): Promise<string> {
+  async call(statement: Statement, { bind, isImpatient, needsProof }: CallOptions = {}): Promise<string> {
     let value = '';
-    await this.watchdog.transact(async (_, watch) => {
+    await this.transact(async (_, watch) => {
       const [begin, settings] = setup(watch, this.timeoutMs, 'call', {
         lockTimeoutMs: isImpatient ? LOCK_WAIT_MS : 0,
       });
       if (bind) await watch.fetch([settings], [begin]);
-      value = await watch.fetch(statement, bind ? [] : [begin, settings]);
+      const before = bind ? [] : [begin, settings];
+      value = await (needsProof ? watch.fetchWithTicket(statement, before) : watch.fetch(statement, before));
     });
     return value;
   }
@@ -68,5 +90,19 @@ export class Calls<T> {
       if (!next || !UNTRANSLATABLE.includes(sqlstate(error))) throw error;
       return this.callWithContent([next, ...rest], options);
     }
+  }
+
+  /** Sends no setup, which could fail in the transaction of a test. The question takes no lock. */
+  private async askAbout(ticket: string, used?: Connection): Promise<string> {
+    const question: Statement = [QUESTION, [ticket]];
+    const orm = plainQueries.get(this.source);
+    if (orm) {
+      // The ORM's pg pool is the better way, because the watchdog can close a connection that it has from there.
+      const plain: Source<unknown> = used?.plain ?? ((work) => work(undefined, orm));
+      const answer = await this.watchdog.fetch(plain, question);
+      // A pooler or the ORM can send a query outside a transaction to a standby.
+      if (meaningOf(answer) !== 'unknown') return answer;
+    }
+    return this.watchdog.fetch(this.source, question);
   }
 }

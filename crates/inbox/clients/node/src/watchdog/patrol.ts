@@ -6,6 +6,7 @@
 
 import { isRefusal, isStandby } from '../database/errors';
 import type { Source } from '../database/source';
+import type { Statement } from '../database/sql';
 import { describe } from '../model/errors';
 import type { HasHealth } from '../telemetry/status';
 import { isOverdue, judge, type Phase } from './judge';
@@ -28,6 +29,7 @@ const MOST_ABANDONED = 1000;
 
 const OVERDUE = 'the database has not answered in time';
 const NO_STANDBY = 'a commit is waiting for a synchronous standby';
+const NOT_AWAITED = 'the Database has not waited for its work: call work() in the transaction, and await it';
 
 /** Closes the caller's own connection, for a driver whose socket the library cannot reach. */
 const LEAVE_STANDBY = 'select pg_terminate_backend(pg_backend_pid()) where pg_is_in_recovery()';
@@ -60,11 +62,11 @@ export class Watchdog<T> {
   }
 
   /** Rejects with `CrowdedError` or `DeadlineError` in place of the errors that follow from those causes. */
-  async transact(work: Work<T>): Promise<void> {
+  async transact(work: Work<T>): Promise<Watch> {
     this.isClosed = false;
     let keepsStandby = false;
     try {
-      await this.watch(this.source, false, (transaction, watch) =>
+      return await this.watch(this.source, false, (transaction, watch) =>
         work(transaction, watch).catch((error) => {
           if (isStandby(error) && watch.connection) watch.end(error);
           else keepsStandby = isStandby(error);
@@ -77,6 +79,15 @@ export class Watchdog<T> {
       if (keepsStandby) await this.watch(this.source, true, leave).catch(() => {});
       throw error;
     }
+  }
+
+  /** Runs a single statement, without any setup, on the given source. It rejects like `transact`. */
+  async fetch(source: Source<unknown>, statement: Statement): Promise<string> {
+    let value = '';
+    await this.watch(source, false, async (_, watch) => {
+      value = await watch.fetch(statement);
+    });
+    return value;
   }
 
   /** Runs a transaction of the heartbeats, outside the pool if slow transactions have filled that. */
@@ -118,7 +129,7 @@ export class Watchdog<T> {
     return [...this.open].some((watch) => watch.isInTrouble);
   }
 
-  private async watch<U>(source: Source<U>, isHeartbeat: boolean, work: Work<U>): Promise<void> {
+  private async watch<U>(source: Source<U>, isHeartbeat: boolean, work: Work<U>): Promise<Watch> {
     const deadlineMs = Math.min(this.deadlineMs, isHeartbeat ? HEARTBEAT_DEADLINE_MS : Infinity);
     let abandon: (error: unknown) => void;
     const watch = new Watch(this.clock, isHeartbeat, deadlineMs, (error) => abandon(error));
@@ -129,6 +140,7 @@ export class Watchdog<T> {
         abandon = reject;
         run(source, watch, work).then(resolve, reject);
       });
+      return watch;
     } catch (error) {
       if (!watch.failure) discardIfDead(watch);
       const cause = watch.failure ?? error;
@@ -192,8 +204,11 @@ export class Watchdog<T> {
 
   private abort(watch: Watch): void {
     if (watch.isAborted) {
-      // Closing the socket has not ended the wait. The caller can go on if no handler has started.
-      if (watch.isHeartbeat || watch.phase === 'starting') watch.abandon(watch.failure);
+      // Closing the socket has not ended the wait. The caller can go on unless the application's code may be running.
+      if (watch.isHeartbeat || ['starting', 'library'].includes(watch.phase)) {
+        watch.connection?.reclaim?.();
+        watch.abandon(watch.failure);
+      }
       return;
     }
     if (watch.isConnected && !watch.isHeartbeat && this.abandoned.size < MOST_ABANDONED) {
@@ -224,20 +239,34 @@ export class Watchdog<T> {
   }
 }
 
+/** Resolves only if the last run of the work has succeeded, whatever the source makes of that. */
 async function run<T>(source: Source<T>, watch: Watch, work: Work<T>): Promise<void> {
-  await source(async (transaction, sql) => {
-    [watch.sql, watch.isInWork] = [sql, true];
-    try {
-      watch.proceed('starting');
-      await work(transaction, watch);
-      watch.proceed('commit');
-    } catch (error) {
-      watch.begin(watch.phase === 'starting' ? 'starting' : 'library');
-      throw error;
-    } finally {
-      watch.isInWork = false;
-    }
+  let lastRun: Promise<void> | undefined;
+  await source((transaction, sql) => {
+    if (watch.isInWork) return Promise.reject(new Error(NOT_AWAITED));
+    [watch.transaction, watch.sql] = [transaction, sql];
+    lastRun = runOnce(transaction, watch, work);
+    return lastRun;
   }, watch);
+  if (!lastRun || watch.isInWork) {
+    watch.failure ??= new Error(NOT_AWAITED); // This also stops the work at its next step.
+    throw watch.failure;
+  }
+  await lastRun;
+}
+
+async function runOnce<T>(transaction: T, watch: Watch, work: Work<T>): Promise<void> {
+  watch.isInWork = true;
+  try {
+    watch.proceed('starting');
+    await work(transaction, watch);
+    watch.proceed('commit');
+  } catch (error) {
+    watch.begin(watch.phase === 'starting' ? 'starting' : 'library');
+    throw error;
+  } finally {
+    watch.isInWork = false;
+  }
 }
 
 /** An ORM or its pool can reach a time limit of its own first, and then keeps the dead connection. */

@@ -1,8 +1,11 @@
 /** What the watchdog knows about one transaction. */
 
 import { randomInt } from 'node:crypto';
+import { awaitsApplication, destroy, isLeftOpen } from '../database/open-results';
+import { Proof, withTicket } from '../database/proof';
+import { clientOf } from '../database/revocable';
 import type { Borrower, Connection } from '../database/source';
-import { fetch, type Queryable, type Statement } from '../database/sql';
+import { fetch, Pipelined, type Queryable, type Statement } from '../database/sql';
 import type { Phase, Seen, Waiting } from './judge';
 
 /** The watchdog has ended a wait. This is an outage, whatever the handler makes of it. */
@@ -30,12 +33,15 @@ export class Watch implements Borrower {
   /** Marks the session with an advisory lock. The SQL functions call this the process. */
   readonly number = randomInt(1, 2 ** 31);
   readonly earlierAnswers: number;
+  readonly proof = new Proof();
   phase: Exclude<Phase, 'aborted' | 'heartbeat'> = 'starting';
   wait: Wait;
   /** Stays undefined with a driver other than pg. */
   connection?: Connection;
   /** Is set when the transaction has begun. */
   sql?: Queryable;
+  /** The handler's second argument. */
+  transaction?: unknown;
   isConnecting = false;
   isInWork = false;
   /** The last verdict was not `wait`. */
@@ -76,11 +82,8 @@ export class Watch implements Borrower {
   /** Whether a statement is unanswered. */
   get waiting(): Waiting {
     if (!this.connection) return this.probing ? 'yes' : 'unknown';
-    const { readyForQuery, _activeQuery: query } = Object(this.connection.client);
-    // A cursor, a stream of rows or a COPY keeps its query open while it waits for the handler.
-    const awaitsInput = query?.writable && this.connection.client.connection.stream.writableLength === 0;
-    const awaitsReader = (query?.cursor ?? query)?.state === 'idle' || query?.readableLength > 0;
-    return readyForQuery === false && !awaitsInput && !awaitsReader ? 'yes' : 'no';
+    const { client } = this.connection;
+    return Object(client).readyForQuery === false && !awaitsApplication(client) ? 'yes' : 'no';
   }
 
   attach(connection: Connection): void {
@@ -110,6 +113,13 @@ export class Watch implements Borrower {
     return value;
   }
 
+  /** Runs the first query of a transaction whose commit has to be proven. */
+  async fetchWithTicket([text, values]: Statement, setup?: string[]): Promise<string> {
+    // On its own connections, the library sees the tag of the COMMIT.
+    if (this.sql instanceof Pipelined) return this.fetch([text, values], setup);
+    return this.proof.takeTicket(await this.fetch([withTicket(text), values], setup));
+  }
+
   /** Runs a handler, which has no time limit. */
   async handle(handler: () => Promise<unknown>): Promise<void> {
     this.proceed('handler');
@@ -120,6 +130,15 @@ export class Watch implements Borrower {
       if (this.probing && !this.failure) await this.probing;
       this.proceed('library');
     }
+  }
+
+  /** Closes a pg connection on which a handler has left a result or a COPY open, and returns whether it did. */
+  async closeIfLeftOpen(): Promise<boolean> {
+    const borrowed = this.connection?.isPassedOn?.() ? undefined : this.connection?.client;
+    const client = clientOf(this.transaction) ?? clientOf(this.sql) ?? borrowed;
+    if (!client || !(await isLeftOpen(client, () => this.isAborted))) return false;
+    destroy(client);
+    return true;
   }
 
   noteAnswer(): void {

@@ -1,0 +1,61 @@
+// Runs the table of commits, which all libraries share. Needs DATABASE_URL with the inbox.
+
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+import pg from 'pg';
+import { PoisonError } from 'postrider';
+import { meaningOf, QUESTION, withTicket } from '../dist/database/proof.js';
+import { Job } from '../dist/handling/job.js';
+import { Runner } from '../dist/handling/runner.js';
+import { TransactionRecord } from '../dist/handling/transaction.js';
+import { handwritten } from './handwritten.mjs';
+import { spoil, table } from './spoilers.mjs';
+
+const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL, allowExitOnIdle: true });
+after(() => pool.end());
+
+const ERRORS = {
+  ordinary: new Error('down'),
+  poison: new PoisonError('no such order'),
+  conflict: Object.assign(new Error('deadlock'), { code: '40P01', severity: 'ERROR' }),
+};
+const job = (id) => new Job({ id, body: Buffer.alloc(0) });
+
+/** Handles the messages in one transaction, and returns their results. */
+async function runBatch(t, ids, handler) {
+  const runner = new Runner({ consumer: t.name }, handwritten(pool), { logger: { warn() {} } });
+  const results = await runner.attempt.run(ids.map(job), handler);
+  return results.map(([{ message }, { kind }]) => `${message.id} ${kind}`);
+}
+
+test('the statements are those of all libraries', () => {
+  assert.deepEqual([withTicket('QUERY'), QUESTION], [table.ticket, table.question]);
+});
+
+for (const { answer, expect } of table.answers) {
+  test(`the answer ${answer} means ${expect}`, () => assert.equal(meaningOf(answer ?? ''), expect));
+}
+
+for (const { name, handlers, error, state, counts } of table.batches) {
+  test(name, () => {
+    const record = Object.assign(new TransactionRecord(), { handlers });
+    record.fail(job('E-1'), ERRORS[error], state);
+    assert.equal(record.failureCounts, counts);
+  });
+}
+
+test('a failure counts behind a duplicate, but not behind a handler', async (t) => {
+  const handler = async ({ id }) => {
+    if (id === 'b') throw ERRORS.poison;
+  };
+  assert.deepEqual(await runBatch(t, ['a', 'b'], handler), []);
+  assert.deepEqual(await runBatch(t, ['a'], handler), ['a process']);
+  assert.deepEqual(await runBatch(t, ['a', 'b'], handler), ['b poison']);
+});
+
+test('a commit that was a rollback splits a batch', async (t) => {
+  await runBatch(t, ['a'], async () => {});
+  spoil(t, pg, 'inbox_claim', ['select 1 / 0']);
+  assert.deepEqual(await runBatch(t, ['a', 'b'], async () => {}), []);
+  assert.deepEqual(await runBatch(t, ['a', 'b'], async () => {}), ['a duplicate', 'b process']);
+});
