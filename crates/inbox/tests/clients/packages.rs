@@ -147,7 +147,7 @@ async fn csharp() -> Result<()> {
 }
 
 /// Runs a script with `DATABASE_URL` set to a fresh database that has the inbox and the outbox.
-async fn run_with_database(mut script: Command) -> Result<TestEnv> {
+pub(crate) async fn run_with_database(mut script: Command) -> Result<TestEnv> {
     let env = TestEnv::new().await?;
     env.admin.batch_execute(include_str!("../../../../sql/schema.sql")).await?;
     script.env("DATABASE_URL", env.scope.admin_url());

@@ -6,6 +6,7 @@ use testenv::{Link, Protocol};
 use super::round_trips;
 use crate::adapters::Adapter;
 use crate::env::{TestEnv, alone, message};
+use crate::packages::run_with_database;
 use crate::project::{Example, Language, Project, run};
 
 /// Makes the handler fail twice after it has written through the ORM, and then meet a serialization failure.
@@ -39,16 +40,15 @@ macro_rules! orms {
 // statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds three requests.
 // GORM needs two more, because its adapter belongs to the application, and the commit is proven in a transaction.
 // SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
-// The Java examples have no pool, and their driver sends a request for each new connection.
 orms! {
     django: 7;
     sqlalchemy: 12;
     sqlalchemy_asyncio: 9;
-    prisma: 6;
-    drizzle: 6;
-    gorm: 6;
+    prisma: 7;
+    drizzle: 7;
+    gorm: 9;
     spring: 7;
-    database_sql: 6;
+    database_sql: 7;
     jpa: 8;
 }
 
@@ -58,10 +58,20 @@ async fn check(name: &str, requests: usize) -> Result<()> {
     check_example(&project, requests).await?;
 
     // The tests of the other adapters run with their packages, which can afford to install the ORM.
-    if adapter.language == Language::TypeScript {
-        check_typescript_adapter(&project, name).await?;
+    let project = project.with_tables()?;
+    match name {
+        "prisma" | "drizzle" => check_typescript_adapter(&project, name).await,
+        "gorm" => {
+            let tests = project.shell(r#"sh "$CLIENTS/go/internal/adapters/test_gorm.sh""#);
+            run_with_database(tests).await.map(drop)
+        }
+        "jpa" => {
+            let tests = Example::read("clients/java/src/test/adapters.md", "jpa tests")?;
+            let project = project.extend(Language::Java, tests).await?;
+            run_with_database(project.shell(&project.example.run)).await.map(drop)
+        }
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Every tenth handler fails once while it iterates over a server-side cursor, which the garbage collector closes later.
@@ -88,7 +98,7 @@ async fn django_loses_nothing_to_the_cursors_of_failed_handlers() -> Result<()> 
 #[tokio::test]
 pub(crate) async fn prisma8() -> Result<()> {
     let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
-    let project = Project::build(Language::TypeScript, "prisma8", example).await?;
+    let project = Project::build(Language::TypeScript, "prisma8", example).await?.with_tables()?;
     // Prisma 8 also sends its session settings whenever it borrows from the application's pool.
     check_example(&project, 7).await?;
     check_typescript_adapter(&project, "prisma8").await
