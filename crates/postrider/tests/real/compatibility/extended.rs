@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::{Addresses, Postgres, PostgresOptions, Scope};
 
 use super::scenario::{self, wait_states};
-use super::{RECORDED_NAME, deferred, expect_entries, releases, releases_with, waiting};
+use super::{deferred, dumps, expect_entries, releases, releases_with, waiting};
 use crate::support::{TestEnv, expect};
 
 /// Columns, indexes, function definitions, comments and privileges of the schema.
@@ -61,7 +61,7 @@ async fn fresh_installation() -> Result<(Postgres, TestEnv)> {
 async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> {
     let mut env = empty_database(server).await?;
     env.execute("set check_function_bodies = off").await?;
-    env.execute(&std::fs::read_to_string(release.join(dump))?.replace(RECORDED_NAME, env.name())).await?;
+    env.execute(&dumps::read(&release.join(dump), env.name())?).await?;
     for program in [&mut env.base.admin, &mut env.base.program] {
         // The rows have the dates of their recording, so the default retention would delete the finished ones a week later.
         *program = program

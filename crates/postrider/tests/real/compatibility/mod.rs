@@ -5,9 +5,11 @@
 //! a polling database and the values of their Helm chart. The dumps of releases that can schedule events also hold
 //! the events of [`waiting`], since 0.3.0 timers, and since 0.4.0 an erasure and [`deferred`] messages.
 //! Beside the folders, two lists have the public interfaces of all releases, and are only ever added to.
+//! A third file has the function bodies that the [`dumps`] share.
 //! `docs/development.md` explains how to record another.
 
 mod deferred;
+mod dumps;
 mod extended;
 mod interface;
 mod owners;
@@ -25,9 +27,6 @@ use crate::support::TestEnv;
 use interface::Interface;
 
 const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
-
-/// Replaces the test's own name for the slot, publication and exchange in a dump.
-const RECORDED_NAME: &str = "recorded_shop";
 
 fn releases() -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(RELEASES)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use serde_json::Value;
 use testenv::{Postgres, PostgresOptions};
 
-use super::{RECORDED_NAME, RELEASES};
+use super::{RELEASES, dumps};
 use crate::support::{TestEnv, command, expect};
 
 const OWNERS: &str = "select string_agg(distinct owner::regrole::text, ', ') from (
@@ -27,7 +27,7 @@ async fn start() -> Result<Postgres> {
 async fn install(server: &Postgres, dump: &str) -> Result<TestEnv> {
     let env = TestEnv::uninitialized_on(server, "owners").await?;
     let name = env.name();
-    let dump = std::fs::read_to_string(Path::new(RELEASES).join(dump))?.replace(RECORDED_NAME, name);
+    let dump = dumps::read(&Path::new(RELEASES).join(dump), name)?;
     env.execute(&format!(
         r#"grant create on database {name} to "Shop owner"; set role "Shop owner"; set check_function_bodies = off;
         {dump}; reset role"#

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 
 use super::interface::Interface;
-use super::{RECORDED_NAME, RELEASES, scenario, waiting};
+use super::{RELEASES, dumps, scenario, waiting};
 use crate::support::TestEnv;
 
 const CHART: &str = "crates/postrider/dist/helm/postrider";
@@ -36,7 +36,7 @@ pub(super) async fn if_requested() -> Result<()> {
         waiting::leave(&env, &mut Interface::default()).await?;
     }
     env.execute(&released("sql/roles.sql")?).await?;
-    write("database.dump", &dump(&env)?)?;
+    dumps::write(&folder.join("database.dump"), env.name(), &dump(&env)?)?;
     if let Ok(partitioned) = released("sql/outbox_partitioned.sql") {
         scenario::use_partitions(&env, &partitioned, &mut interface).await?;
     }
@@ -55,7 +55,7 @@ pub(super) async fn if_requested() -> Result<()> {
         let polling = scenario::run_polling(&env, can_schedule).await?;
         add_entries("polling-interface.txt", &(&polling.0 - &interface.0), &revision)?;
         env.execute(&released("sql/roles.sql")?).await?;
-        write("polling.dump", &dump(&env)?)?;
+        dumps::write(&folder.join("polling.dump"), env.name(), &dump(&env)?)?;
     }
     Ok(())
 }
@@ -84,7 +84,7 @@ fn dump(env: &TestEnv) -> Result<String> {
         ["--", "\\", "SET ", "SELECT pg_catalog.set_config"].iter().any(|start| line.starts_with(start))
     };
     let lines: Vec<&str> = dump.lines().filter(|line| !line.is_empty() && !is_noise(line)).collect();
-    Ok(lines.join("\n").replace(env.name(), RECORDED_NAME) + "\n")
+    Ok(lines.join("\n") + "\n")
 }
 
 fn without_comments(text: &str) -> String {

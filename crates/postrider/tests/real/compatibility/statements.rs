@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use postrider_postgres::SQL_FILES;
 use testenv::{Scope, Sql};
 
-use super::{RECORDED_NAME, releases};
+use super::{dumps, releases};
 use crate::support::TestEnv;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../postgres/src");
@@ -114,6 +114,6 @@ async fn each_file_can_be_prepared_on_the_schemas_that_it_claims() -> Result<()>
 
 /// A dump without its grants, whose roles the shared server may lack.
 fn definitions(dump: &Path, name: &str) -> Result<String> {
-    let text = fs::read_to_string(dump)?.replace(RECORDED_NAME, name);
+    let text = dumps::read(dump, name)?;
     Ok(text.lines().filter(|line| !line.starts_with("GRANT ")).collect::<Vec<_>>().join("\n"))
 }
