@@ -17,6 +17,7 @@ const TOP: &[&str] = &[
     ".config",
     ".github",
     ".clippy.toml",
+    ".gitattributes",
     ".gitignore",
     ".rustfmt.toml",
     "Cargo.lock",
