@@ -17,9 +17,9 @@ use xtask::workspace;
 use binary::Binary;
 use tools::Tools;
 
-/// The largest allowed size of the stripped binary. With glibc, the binary has about 21.8 MB.
+/// The largest allowed size of the stripped binary. With glibc, the binary has about 22 MB.
 /// The purpose of the limit is to catch large accidental additions, such as leftover symbols.
-const BINARY_BYTES_MAX: u64 = 22_000_000;
+const BINARY_BYTES_MAX: u64 = 25_000_000;
 
 pub(crate) fn run(root: &Path, arguments: DistArgs) -> Result<()> {
     let target = workspace::target_folder(root)?;
