@@ -2,12 +2,12 @@
 //!
 //! The tool compares the JSON output of rustdoc. Left to itself, it would compile the dependencies of each crate
 //! twice in directories of its own. This module produces the JSON in the workspace's target directory instead,
-//! where the rustdoc check has already compiled them.
+//! where the rustdoc check has already compiled them. The JSON of the release is kept for later runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
@@ -22,7 +22,12 @@ pub(crate) const RELEASE: &str = "9108245c";
 const TOOL_VERSION: &str = "0.51.0";
 
 /// JSON output is an unstable option. Setting the variable for all of Cargo would rebuild the dependencies.
-const RUSTDOC_WRAPPER: &str = "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n";
+///
+/// The script also skips the harness and xtask. Excluding their packages would change the features of the dependencies.
+const RUSTDOC_WRAPPER: &str = r#"#!/bin/sh
+case $CARGO_CRATE_NAME in provision | testenv | xtask*) exit 0 ;; esac
+RUSTC_BOOTSTRAP=1 exec rustdoc "$@"
+"#;
 const RUSTDOC_FLAGS: &str = "-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow";
 
 /// The Cargo features of each library under `crates/`, by crate name.
@@ -38,35 +43,56 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     let mut breaks = removed_crates_and_features(&released, &libraries(root)?);
     ensure!(breaks.is_empty(), "keep the API of {RELEASE}:\n{}", breaks.join("\n"));
 
-    let wrapper = folder.join("rustdoc");
-    fs::write(&wrapper, RUSTDOC_WRAPPER).context("write the rustdoc wrapper")?;
-    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))
-        .context("make the wrapper executable")?;
-    let json = |name: &str, side: &str| folder.join(format!("{name}.{side}.json"));
-    for (sources, side) in [(&*release, "released"), (root, "current")] {
-        // Cargo skips rustdoc if the HTML output is up to date, even when the JSON output is missing.
-        for html in released.keys().map(|name| target.join("doc").join(name)).filter(|html| html.exists()) {
-            fs::remove_dir_all(&html).with_context(|| format!("remove {}", html.display()))?;
-        }
-        let mut doc = workspace::cargo();
-        doc.args(["doc", "--locked", "--workspace", "--all-features", "--no-deps", "--lib", "--target-dir"]);
-        doc.arg(&target).env("RUSTDOC", &wrapper).env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
-        process::run(doc.current_dir(sources))?;
-        for name in released.keys() {
-            fs::rename(target.join(format!("doc/{name}.json")), json(name, side))
-                .with_context(|| format!("find the rustdoc output of {name}"))?;
-        }
+    let current_json = folder.join("current");
+    let released_json = folder.join("released").join(format!("{RELEASE}-{}", rustdoc_version()?));
+    if !released.keys().all(|name| json_file(&released_json, name).exists()) {
+        document(&release, &released, &target, &released_json)?;
     }
+    document(root, &released, &target, &current_json)?;
     for name in released.keys() {
         let mut compare = Command::new(&tool);
         // Without a release type, a higher version number would permit any change.
         compare.args(["semver-checks", "--release-type", "minor", "--color", "never"]);
-        compare.arg("--baseline-rustdoc").arg(json(name, "released"));
-        compare.arg("--current-rustdoc").arg(json(name, "current"));
+        compare.arg("--baseline-rustdoc").arg(json_file(&released_json, name));
+        compare.arg("--current-rustdoc").arg(json_file(&current_json, name));
         breaks.extend(process::run(&mut compare).err().map(|error| format!("{error:#}")));
     }
     ensure!(breaks.is_empty(), "keep the API of {RELEASE}:\n{}", breaks.join("\n"));
     Ok(())
+}
+
+/// Writes the JSON of `libraries`, as they are in the workspace `sources`, to the folder `output`.
+fn document(sources: &Path, libraries: &Libraries, target: &Path, output: &Path) -> Result<()> {
+    fs::create_dir_all(output).with_context(|| format!("create {}", output.display()))?;
+    let wrapper = output.join("rustdoc");
+    fs::write(&wrapper, RUSTDOC_WRAPPER).context("write the rustdoc wrapper")?;
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))
+        .context("make the wrapper executable")?;
+    // Cargo skips rustdoc if the HTML output is up to date, even when the JSON output is missing.
+    let written = target.join("doc");
+    for html in libraries.keys().map(|name| written.join(name)).filter(|html| html.exists()) {
+        fs::remove_dir_all(&html).with_context(|| format!("remove {}", html.display()))?;
+    }
+    let mut doc = workspace::cargo();
+    doc.args(["doc", "--locked", "--workspace", "--all-features", "--no-deps", "--lib", "--target-dir"]);
+    doc.arg(target).env("RUSTDOC", &wrapper).env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
+    process::run(doc.current_dir(sources))?;
+    for name in libraries.keys() {
+        fs::rename(json_file(&written, name), json_file(output, name))
+            .with_context(|| format!("find the rustdoc output of {name}"))?;
+    }
+    Ok(())
+}
+
+fn json_file(folder: &Path, library: &str) -> PathBuf {
+    folder.join(format!("{library}.json"))
+}
+
+/// The version of rustdoc, which decides the format of the JSON, as a part of a file name.
+fn rustdoc_version() -> Result<String> {
+    let output = Command::new("rustdoc").arg("--version").output().context("start rustdoc")?;
+    ensure!(output.status.success(), "read rustdoc's version: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8_lossy(&output.stdout).trim().replace(['(', ')'], "").replace(' ', "-"))
 }
 
 /// Writes the files of [`RELEASE`] to `folder`.
