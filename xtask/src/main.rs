@@ -32,6 +32,7 @@ fn run(cli: &Cli) -> Result<()> {
         Task::Demo(_) => program::DEMO.run(root),
         Task::Tidy => program::TIDY.run(root),
         Task::Bench(_) => program::BENCHMARKS.run(root),
+        Task::Test(arguments) if arguments.cargo.is_empty() => program::TESTS.run(root),
         _ => program::TASKS.run(root),
     }
 }

@@ -22,6 +22,7 @@ const WORKSPACE: &[&str] = &["--workspace", "--all-features"];
 
 pub(crate) const TASKS: Program =
     Program { name: "xtask-tasks", packages: WORKSPACE, with_relay: false, release: false };
+pub(crate) const TESTS: Program = Program { with_relay: true, ..TASKS };
 pub(crate) const TIDY: Program = Program { name: "xtask-tidy", ..TASKS };
 pub(crate) const DEMO: Program = Program {
     name: "xtask-demo",
