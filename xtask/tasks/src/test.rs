@@ -6,6 +6,7 @@ pub(crate) mod compat;
 mod demo;
 mod features;
 mod libtest;
+mod phases;
 mod plain;
 mod plan;
 mod polling;
@@ -68,10 +69,12 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
         cargo.args(&arguments.cargo);
         cargo.envs(shared_pair.map(|path| (pair::SHARED, path)));
         libtest::run_cargo_test(cargo, &report)?;
+        report.end_phase("cargo test");
         return Ok(report.finish());
     }
 
     let binaries = binaries::build(root, targets)?;
+    report.end_phase("build the tests");
     if let Err(error) = polling::check_lists(&binaries) {
         report.fail("polling test lists", &error.to_string());
     }
@@ -88,7 +91,10 @@ pub(crate) async fn run(root: &Path, arguments: TestArgs) -> Result<ExitCode> {
     );
     let (exclusive, concurrent): (Vec<_>, Vec<_>) =
         checks.into_iter().partition(|check| check.is_exclusive());
-    checks::run(root, &exclusive, &report).await;
+    for check in exclusive {
+        checks::run(root, &[check], &report).await;
+        report.end_phase(check.name());
+    }
     let runtime = Handle::current();
     workers::run(jobs, shared_pair, &report, || runtime.block_on(checks::run(root, &concurrent, &report)));
     drop(containers);
@@ -107,6 +113,7 @@ pub(crate) fn check(root: &Path) -> Result<ExitCode> {
         filters: Vec::new(),
     };
     let binaries = binaries::build(root, Targets::Plain)?;
+    report.end_phase("build the tests");
     let (checks, runtime) = ([Check::Tidy, Check::Format, Check::Clippy], Handle::current());
     let run_checks = || runtime.block_on(checks::run(root, &checks, &report));
     let mut jobs = plan::jobs(&binaries, &selection, workers::count());

@@ -34,6 +34,7 @@ pub(super) fn check(root: &Path, arguments: &CompatArgs, report: &Report) -> Res
     let target = target.to_str().context("read the path of the target directory")?;
     let targets = ["--profile=dev", "--target-dir", target, "--test", "clients", "--test", workspace::REAL];
     let mut binaries = binaries::compile(&folder, &targets)?;
+    report.end_phase("build the release's tests");
     for binary in &mut binaries {
         release.clone_into(&mut binary.package);
         binary.target = binary.target.replace(workspace::REAL, "real");

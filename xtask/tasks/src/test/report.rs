@@ -7,8 +7,10 @@ use std::time::Instant;
 
 use testenv::lack;
 
+use super::phases::Phases;
+
 /// The number of slowest tests that the summary lists.
-const SLOWEST: usize = 10;
+const SLOWEST: usize = 20;
 /// The summary repeats this many lines of each failure, because a CI system may show only the end of the log.
 const FAILURE_LINES: usize = 20;
 
@@ -24,6 +26,7 @@ pub(super) struct Report {
 struct Results {
     passed: usize,
     failed: usize,
+    phases: Phases,
     seconds_by_test: Vec<(f64, String)>,
     /// The name and the start of the output of each failed test.
     failures: Vec<String>,
@@ -70,6 +73,11 @@ impl Report {
         results.failed += failed;
     }
 
+    /// Records the time since the end of the previous phase under this name.
+    pub(super) fn end_phase(&self, name: &'static str) {
+        self.lock().phases.end(name);
+    }
+
     pub(super) fn summary(&self) -> String {
         let results = self.lock();
         let counts = format!("{} passed, {} failed", results.passed, results.failed);
@@ -79,7 +87,7 @@ impl Report {
         }
     }
 
-    /// Prints the slowest tests, those that could not run, the failures and the summary line.
+    /// Prints the slowest tests, the phases, the tests that could not run, the failures and the summary line.
     pub(super) fn finish(self) -> ExitCode {
         let summary = self.summary();
         let mut results = self.lock();
@@ -90,6 +98,7 @@ impl Report {
                 println!("{seconds:>9.1} s  {name}");
             }
         }
+        results.phases.print();
         if !results.not_run.is_empty() {
             println!("\nNot run, because this machine lacks:");
             for (lacking, count) in &results.not_run {

@@ -1,7 +1,7 @@
 //! Runs jobs in parallel, with a number of test processes that follows the number of cores.
 
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 
 use testenv::pair;
 
@@ -32,10 +32,12 @@ pub(super) fn run(
         let index = queue.iter().position(|job| job.faults == prefer_faults).unwrap_or(0);
         (index < queue.len()).then(|| queue.remove(index))
     };
+    let first_idle = Once::new();
     let work = &|prefer_faults: bool| {
         while let Some(job) = next(prefer_faults) {
             libtest::run_job(&job, shared_pair, report);
         }
+        first_idle.call_once(|| report.end_phase("tests, while all workers are busy"));
     };
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -46,7 +48,9 @@ pub(super) fn run(
             scope.spawn(move || work(number % 3 == 2));
         }
     });
+    report.end_phase("tests, while some workers have finished");
     for job in &exclusive {
         libtest::run_job(job, shared_pair, report);
+        report.end_phase("tests that run alone");
     }
 }
