@@ -53,13 +53,15 @@ pub(super) async fn install(
     on_progress: &mut (dyn FnMut(Progress) + Send),
 ) -> Result<(), Error> {
     let plan = plan::steps(admin, component).await?;
-    apply(admin, &plan, command).await?;
-    // A GRANT by a role that may not grant the privilege only raises a warning.
-    let remaining = plan::steps(admin, component).await?;
-    if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
-        let problem =
-            FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
-        return Err(with_owner_hint(admin, problem.into(), step, command).await);
+    if plan.iter().any(|step| !step.present) {
+        apply(admin, &plan, command).await?;
+        // A GRANT by a role that may not grant the privilege only raises a warning.
+        let remaining = plan::steps(admin, component).await?;
+        if let Some(step) = remaining.iter().find(|step| !step.present && plan.contains(step)) {
+            let problem =
+                FatalProblem::new(Reason::Rights, format!("create the {}", step.object), "it had no effect");
+            return Err(with_owner_hint(admin, problem.into(), step, command).await);
+        }
     }
     plan.into_iter().map(Planned::progress).for_each(on_progress);
     Ok(())
