@@ -156,13 +156,22 @@ impl Queue {
         .await
     }
 
+    /// Waits until the queue has a consumer. This fetches no message, so it uses up no delivery.
+    pub async fn wait_consumer(&self) -> Result<()> {
+        let broker = Broker::open(&self.url).await?;
+        eventually("a consumer of the queue", LIMIT, async || {
+            let (_, consumers) = self.reported_counts(&broker).await?;
+            Ok((consumers > 0).then_some(()))
+        })
+        .await?;
+        broker.close().await
+    }
+
     /// Returns the number of ready messages and the number of consumers.
     async fn counts(&self) -> Result<(u32, u32)> {
         eventually("an answer of the queue", LIMIT, async || {
-            let passive = QueueDeclareArguments::durable_client_named(&self.name).passive(true).finish();
             let broker = Broker::open_for_get(&self.url).await?;
-            let answer = broker.request("look at the queue", broker.channel.queue_declare(passive)).await?;
-            let (_, depth, consumers) = answer.context("read the queue's depth")?;
+            let (depth, consumers) = self.reported_counts(&broker).await?;
             // A quorum queue also reports zeros when its leader does not answer within 250 ms
             // (`rabbit_quorum_queue:stat/2`). Verify with `basic.get`; closing the channel requeues any
             // message that it fetched.
@@ -175,12 +184,24 @@ impl Queue {
         .await
     }
 
+    async fn reported_counts(&self, broker: &Broker) -> Result<(u32, u32)> {
+        let passive = QueueDeclareArguments::durable_client_named(&self.name).passive(true).finish();
+        let answer = broker.request("look at the queue", broker.channel.queue_declare(passive)).await?;
+        let (_, depth, consumers) = answer.context("read the queue's depth")?;
+        Ok((depth, consumers))
+    }
+
     /// Removes and returns the first message, if there is one.
     pub async fn take(&self) -> Result<Option<Delivery>> {
-        let get = BasicGetArguments::new(&self.name).no_ack(true).finish();
         let broker = Broker::open_for_get(&self.url).await?;
-        let answer = broker.request("take a message", broker.channel.basic_get(get)).await?;
+        let taken = self.take_from(&broker).await?;
         broker.close().await?;
+        Ok(taken)
+    }
+
+    async fn take_from(&self, broker: &Broker) -> Result<Option<Delivery>> {
+        let get = BasicGetArguments::new(&self.name).no_ack(true).finish();
+        let answer = broker.request("take a message", broker.channel.basic_get(get)).await?;
         Ok(answer.map(|(got, properties, body)| {
             let route = (got.exchange().clone(), got.routing_key().clone(), got.redelivered());
             Delivery::new(route, 0, &properties, body)
@@ -189,7 +210,10 @@ impl Queue {
 
     /// Waits until there is a message, and takes it out.
     pub async fn wait_take(&self, limit: Duration) -> Result<Delivery> {
-        eventually("a message", limit, async || self.take().await).await
+        let broker = Broker::open_for_get(&self.url).await?;
+        let taken = eventually("a message", limit, async || self.take_from(&broker).await).await?;
+        broker.close().await?;
+        Ok(taken)
     }
 
     /// Removes all ready messages.

@@ -122,8 +122,7 @@ pub(super) async fn an_outage_of_all_replicas_uses_one_delivery(subject: Subject
     active.wait_status("database").await?;
     // A loop with messages leaves 10 to 12 seconds after its deadline. This is time enough to do so twice.
     sleep(2 * (DEADLINE + Duration::from_secs(13))).await;
-    let connections = active.broker.connections().await? + standby.broker.connections().await?;
-    ensure!(connections > 0, "the queue has no consumer");
+    env.queue.wait_consumer().await?;
     standby.wait_status("database").await?;
 
     active.database.accept().await?;
@@ -157,12 +156,12 @@ async fn cut_off_competing_replicas(subject: Subject) -> Result<()> {
     env.send((0..60).map(|number| alone(&format!("E-{number}"), "placed", "{}"))).await?;
     // This is time enough for each replica to leave in turn.
     sleep(4 * (DEADLINE + Duration::from_secs(13))).await;
-    let mut connections = 0;
+    if !subject.mode.defers {
+        env.queue.wait_consumer().await?;
+    }
     for replica in &replicas {
-        connections += replica.broker.connections().await?;
         replica.database.accept().await?;
     }
-    ensure!(connections > 0 || subject.mode.defers, "the queue has no consumer");
     env.wait_handled(60).await?;
     env.expect_no_failure().await
 }
