@@ -3,13 +3,13 @@
 //! The scenario reads the `basic.ack` frames on their way to the broker. The delivery tags count the messages from 1.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use testenv::consumer::{Message, Publisher};
 use testenv::{Direction, LIMIT};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::env::{TestEnv, aggregate, text_header, typed};
 use crate::loops::Subject;
@@ -24,6 +24,7 @@ const UNFINISHED: u64 = 60;
 struct Acknowledged {
     tags: BTreeSet<u64>,
     frames: usize,
+    latest_at: Option<SystemTime>,
 }
 
 pub(super) async fn acknowledgements_are_grouped_but_never_early_or_held(subject: Subject) -> Result<()> {
@@ -40,6 +41,7 @@ pub(super) async fn acknowledgements_are_grouped_but_never_early_or_held(subject
             sender.send_modify(|seen| {
                 seen.tags.extend(first..=tag);
                 seen.frames += 1;
+                seen.latest_at = Some(SystemTime::now());
             });
         }
         false
@@ -59,13 +61,14 @@ pub(super) async fn acknowledgements_are_grouped_but_never_early_or_held(subject
     blocker.batch_execute("commit").await?;
     wait_for(BACKLOG).await?;
 
-    // A loop that waited for its timer could never be this fast. A busy machine only needs more tries.
+    // A loop that waited for its timer could never be this fast. The time runs from the handler's statement to the
+    // frame, so the speed of the broker and of this test does not count. A busy machine only needs more tries.
     let mut publisher = Publisher::open(env.queue.url()).await?;
     for tag in BACKLOG + 1..BACKLOG + 200 {
-        let sent = Instant::now();
         publisher.publish("", env.queue.name(), vec![numbered(tag)]).await?;
-        wait_for(tag).await?;
-        if sent.elapsed() < LONGEST_HOLD {
+        let acknowledged_at = wait_for(tag).await?.latest_at.context("see an acknowledgement")?;
+        let effect = env.admin.query_one("select at from handled where id = $1", &[&tag.to_string()]).await?;
+        if acknowledged_at < effect.get::<_, SystemTime>(0) + LONGEST_HOLD {
             return Ok(());
         }
     }
