@@ -22,18 +22,32 @@ use super::report::Report;
 const THREADS: usize = pair::TURNS - 1;
 /// More concurrent client tests could exceed the connection limit of their server.
 const MOST_THREADS: usize = 4;
+/// The module of the client tests that mostly wait.
+const WAITING: &str = "conformance::all::";
 /// A test process that prints nothing for this long is considered hung and is killed.
 const SILENCE_LIMIT: Duration = Duration::from_secs(15 * 60);
 
 /// Runs the tests of `job`. If the process crashes or hangs, every test without a result counts as failed.
 pub(super) fn run_job(job: &Job<'_>, shared_pair: Option<&Path>, report: &Report) {
+    if job.binary.target != "clients" {
+        return run_process(job, THREADS, shared_pair, report);
+    }
+    // The client tests run in one process at a time, so only more threads let them use more cores. Those that mostly
+    // wait get one more thread than the others, which run compilers or measure a speed.
+    let (waiting, others): (Vec<&str>, Vec<&str>) =
+        job.tests.iter().partition(|test| test.starts_with(WAITING));
+    for (tests, threads) in [(waiting, pair::turns()), (others, pair::turns() - 1)] {
+        if !tests.is_empty() {
+            run_process(&Job { tests, ..*job }, threads.min(MOST_THREADS), shared_pair, report);
+        }
+    }
+}
+
+fn run_process(job: &Job<'_>, threads: usize, shared_pair: Option<&Path>, report: &Report) {
     let mut command = job.binary.command();
     // Only the JSON format includes a failed test's output before the process ends. The variable unlocks that format
     // in the test binary at run time and has no effect on how the code was compiled.
     command.env("RUSTC_BOOTSTRAP", "1").args(["-Zunstable-options", "--format=json", "--report-time"]);
-    // The client tests always run in one process, so only more threads let them use more cores.
-    let threads =
-        if job.binary.target == "clients" { (pair::turns() - 1).min(MOST_THREADS) } else { THREADS };
     command.arg(format!("--test-threads={threads}")).arg("--exact").args(&job.tests);
     command.envs(shared_pair.map(|path| (pair::SHARED, path)));
     let path = Versions::selected().ok().and_then(|versions| versions.search_path());
