@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub mod compose;
+mod database;
 pub mod economy;
 pub mod pair;
 pub mod postgres;

@@ -78,7 +78,7 @@ impl Pair {
 }
 
 /// Returns the addresses of the shared pair, starting it if necessary.
-pub(crate) async fn shared() -> Result<&'static Addresses> {
+pub async fn shared() -> Result<&'static Addresses> {
     static FOUND: OnceCell<Addresses> = OnceCell::const_new();
     // This is never dropped. The watchdogs stop the servers when the process exits.
     static STARTED: OnceCell<Pair> = OnceCell::const_new();

@@ -1,6 +1,6 @@
 //! Isolates tests on shared servers by giving each its own database and unique names.
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 
 use crate::process::seed;
 use crate::servers::addresses::Addresses;
@@ -8,7 +8,7 @@ use crate::servers::pair::{self, Pair};
 use crate::servers::postgres::sql::Sql;
 use crate::servers::rabbitmq::GUEST;
 use crate::servers::rabbitmq::ctl::Ctl;
-use crate::servers::url;
+use crate::servers::{database, url};
 
 /// Leaves room for suffixes within PostgreSQL's 63-byte identifier limit.
 const NAME_MAX: usize = 40;
@@ -27,17 +27,20 @@ impl Scope {
         Self::create(pair::shared().await?.clone(), test).await
     }
 
+    /// Like [`Self::with_schema`], on the shared servers.
+    pub async fn shared_with_schema(test: &str, schema: &str) -> Result<Self> {
+        Self::with_schema(pair::shared().await?.clone(), test, schema).await
+    }
+
     /// Creates a scope on the given servers.
     pub async fn create(addresses: Addresses, test: &str) -> Result<Self> {
+        Self::with_schema(addresses, test, "").await
+    }
+
+    /// Like [`Self::create`], with the objects of the script `schema`. It runs only once on each server, in a template.
+    pub async fn with_schema(addresses: Addresses, test: &str, schema: &str) -> Result<Self> {
         let name = unique_name(test);
-        let sql = Sql::connect(&addresses.admin_url("postgres")).await?;
-        // From PostgreSQL 15 on, the default strategy writes the whole template to the WAL, which the walsenders of all
-        // other tests then have to read.
-        let version: String =
-            sql.query_one("show server_version_num", &[]).await.context("read the version")?.get(0);
-        let strategy = if version.starts_with("14") { "" } else { "strategy file_copy" };
-        let create = format!("create database \"{name}\" {strategy}");
-        sql.batch_execute(&create).await.with_context(|| format!("create database {name}"))?;
+        database::create(&addresses, &name, schema).await?;
         Ok(Self { name, vhost: "/".to_owned(), addresses })
     }
 

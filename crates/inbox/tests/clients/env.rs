@@ -75,8 +75,7 @@ impl TestEnv {
     }
 
     pub(crate) async fn with_queue(arguments: &[(&str, Value)]) -> Result<Self> {
-        let scope = shared_scope("clients").await?;
-        Self::create(&scope.named("q"), scope, arguments).await
+        Self::at(shared_servers().await?, arguments).await
     }
 
     pub(crate) async fn on_servers(servers: &Pair, arguments: &[(&str, Value)]) -> Result<Self> {
@@ -84,13 +83,13 @@ impl TestEnv {
     }
 
     pub(crate) async fn at(servers: Addresses, arguments: &[(&str, Value)]) -> Result<Self> {
-        let scope = Scope::create(servers, "clients").await?;
+        let scope = new_scope(servers, "clients").await?;
         Self::create(&scope.named("q"), scope, arguments).await
     }
 
     /// A virtual host with the queue `reports` that the manual's examples consume.
     pub(crate) async fn for_examples(arguments: &[(&str, Value)]) -> Result<Self> {
-        let mut scope = shared_scope("example").await?;
+        let mut scope = new_scope(shared_servers().await?, "example").await?;
         scope.take_vhost().await?;
         Self::create("reports", scope, arguments).await
     }
@@ -100,9 +99,7 @@ impl TestEnv {
         let role = scope.named("r");
         let create_role =
             format!("create role {role} login password '{PASSWORD}' in role postrider_consumer");
-        for script in [INBOX_SQL, SCHEMA, &create_role] {
-            admin.batch_execute(script).await?;
-        }
+        admin.batch_execute(&create_role).await?;
         let url = scope.amqp_url();
         let parking = Queue::declare(&url, &format!("{queue}.parked"), QueueKind::Classic, &[]).await?;
         let queue = Queue::declare(&url, queue, QueueKind::Quorum, arguments).await?;
@@ -280,10 +277,14 @@ pub(crate) fn text_header(name: &str, value: &str) -> (String, Value) {
     (name.to_owned(), Value::Text(value.to_owned()))
 }
 
-pub(crate) async fn shared_scope(test: &str) -> Result<Scope> {
+async fn new_scope(servers: Addresses, test: &str) -> Result<Scope> {
+    Scope::with_schema(servers, test, &[INBOX_SQL, SCHEMA].concat()).await
+}
+
+pub(crate) async fn shared_servers() -> Result<Addresses> {
     static SERVERS: OnceCell<Pair> = OnceCell::const_new();
     if std::env::var_os(testenv::pair::SHARED).is_some() {
-        return Scope::shared(test).await;
+        return testenv::pair::shared().await.cloned();
     }
     let mut postgres = PostgresOptions::for_sharing();
     // Several tests at a time can run six loops with eight workers each.
@@ -291,5 +292,5 @@ pub(crate) async fn shared_scope(test: &str) -> Result<Scope> {
     let is_chosen = std::env::var("TESTENV_SERVERS")
         .is_ok_and(|servers| servers == "next" || servers.contains("rabbitmq="));
     let rabbitmq = || if is_chosen { Ok(RabbitMqOptions::default()) } else { RabbitMqOptions::current() };
-    SERVERS.get_or_try_init(async || Pair::start(postgres, rabbitmq()?).await).await?.scope(test).await
+    SERVERS.get_or_try_init(async || Pair::start(postgres, rabbitmq()?).await).await.map(Pair::addresses)
 }

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use self::faults::Fault;
 use self::run::{Run, WORKERS};
 use crate::adapters::Adapter;
-use crate::env::{ORDERED, TestEnv, shared_scope};
+use crate::env::{ORDERED, TestEnv, shared_servers};
 use crate::loops::{Loop, Subject};
 use crate::modes::{Mode, Variant};
 use crate::neighbour;
@@ -123,8 +123,7 @@ async fn check(mut all: Vec<Series>) -> Result<()> {
     let mut options = PostgresOptions::for_sharing();
     options.settings.push(("max_connections".to_owned(), "500".to_owned()));
     let primary = Postgres::start(options).await?;
-    let servers =
-        Addresses { postgres_port: primary.port(), ..shared_scope("broker").await?.addresses().clone() };
+    let servers = Addresses { postgres_port: primary.port(), ..shared_servers().await? };
     let mut envs = Vec::new();
     for _ in &all {
         let env = TestEnv::at(servers.clone(), ORDERED).await?;

@@ -11,7 +11,7 @@ use futures_util::future::{join_all, try_join_all};
 use testenv::{Addresses, Postgres, PostgresOptions};
 use tokio::time::{Instant, sleep};
 
-use crate::env::{TestEnv, alone, shared_scope};
+use crate::env::{TestEnv, alone, shared_servers};
 use crate::loops::{Consumer, Loop, SHORT_TIMEOUT, Subject};
 use crate::modes::{Mode, Variant};
 
@@ -69,8 +69,7 @@ async fn check(outage: Duration) -> Result<()> {
     options.settings.push(("synchronous_commit".to_owned(), "local".to_owned()));
     options.settings.push(("max_connections".to_owned(), "500".to_owned()));
     let primary = Postgres::start(options).await?;
-    let servers =
-        Addresses { postgres_port: primary.port(), ..shared_scope("broker").await?.addresses().clone() };
+    let servers = Addresses { postgres_port: primary.port(), ..shared_servers().await? };
     let admin = primary.connect("postgres").await?;
     let require_standby = async |name: &str| {
         admin.batch_execute(&format!("alter system set synchronous_standby_names = '{name}'")).await?;

@@ -42,9 +42,8 @@ impl TestEnv {
 
     /// Like [`Self::new`], but does not declare the parking queue.
     pub(crate) async fn without_parking(test: &str) -> Result<Self> {
-        let scope = Scope::shared(test).await?;
+        let scope = Scope::shared_with_schema(test, INBOX_SQL).await?;
         let sql = scope.connect().await?;
-        sql.batch_execute(INBOX_SQL).await.context("install the inbox")?;
         sql.batch_execute(TABLES).await.context("create the tables")?;
         let url = scope.amqp_url();
         let queue = Queue::declare(&url, &scope.named("q"), QueueKind::Quorum, &[]).await?;

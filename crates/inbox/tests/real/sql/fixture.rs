@@ -13,9 +13,8 @@ pub(crate) struct InboxDatabase {
 impl InboxDatabase {
     /// Creates the database, installs the inbox and runs the DDL in `tables`.
     pub(crate) async fn new(test: &str, tables: &str) -> Result<Self> {
-        let scope = Scope::shared(test).await?;
+        let scope = Scope::shared_with_schema(test, INBOX_SQL).await?;
         let sql = scope.connect().await?;
-        sql.batch_execute(INBOX_SQL).await.context("install the inbox")?;
         sql.batch_execute(tables).await.context("create the test's tables")?;
         Ok(Self { scope })
     }

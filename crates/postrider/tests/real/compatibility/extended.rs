@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use testenv::{Addresses, Postgres, PostgresOptions, Scope};
+use testenv::{Postgres, PostgresOptions};
 
 use super::scenario::{self, wait_states};
 use super::{deferred, dumps, expect_entries, releases, releases_with, waiting};
@@ -42,9 +42,7 @@ async fn expect_same_definitions(left: &TestEnv, right: &TestEnv) -> Result<()> 
 }
 
 async fn empty_database(server: &Postgres) -> Result<TestEnv> {
-    let addresses =
-        Addresses { postgres_port: server.port(), ..Scope::shared("broker").await?.addresses().clone() };
-    TestEnv::uninitialized(Scope::create(addresses, "upgrade").await?).await
+    TestEnv::uninitialized_on(server, "upgrade").await
 }
 
 /// Starts a server without any roles, and installs everything with the binary alone.

@@ -38,7 +38,7 @@ pub(super) fn event(aggregate: &str, seq: u32, exchange: &str) -> String {
 impl TestEnv {
     /// Sets up polling on the shared servers.
     pub(super) async fn polling(test: &str) -> Result<Self> {
-        Self::polling_in(Scope::shared(test).await?).await
+        Self::polling_in(Self::scope_with_schema(test).await?).await
     }
 
     /// Sets up polling on a private PostgreSQL server.

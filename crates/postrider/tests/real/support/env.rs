@@ -4,9 +4,13 @@ use std::ops::{Deref, DerefMut};
 
 use anyhow::{Context as _, Result};
 use testenv::consumer::{Delivery, Queue, QueueKind};
-use testenv::{Addresses, Postgres, Scope, Source, Sql};
+use testenv::{Addresses, Postgres, Scope, Source, Sql, pair};
 
 use super::process::{BINARY, LIMIT, MARKER, RelayProcess, expect};
+
+/// The files that `init` installs for either source.
+const SCHEMA: &str =
+    concat!(include_str!("../../../../../sql/schema.sql"), include_str!("../../../../../sql/coverage.sql"));
 
 /// Extends [`testenv::TestEnv`] with an open superuser connection and with assertions.
 pub(crate) struct TestEnv {
@@ -31,9 +35,15 @@ impl DerefMut for TestEnv {
 impl TestEnv {
     /// Creates an initialised database and a bound queue on the shared servers.
     pub(crate) async fn new(test: &str) -> Result<Self> {
-        let env = Self::connect(testenv::TestEnv::new(Scope::shared(test).await?, BINARY).await?).await?;
+        let env =
+            Self::connect(testenv::TestEnv::new(Self::scope_with_schema(test).await?, BINARY).await?).await?;
         env.skip_low_positions().await?;
         Ok(env)
+    }
+
+    /// A database on the shared servers in which `init` only has to set up the source.
+    pub(crate) async fn scope_with_schema(test: &str) -> Result<Scope> {
+        Scope::shared_with_schema(test, SCHEMA).await
     }
 
     /// Like [`Self::new`], but on a private PostgreSQL server.
@@ -174,6 +184,5 @@ impl TestEnv {
 
 /// The addresses of a private PostgreSQL server and the shared broker.
 pub(crate) async fn with_shared_broker(server: &Postgres) -> Result<Addresses> {
-    let shared = Scope::shared("broker").await?;
-    Ok(Addresses { postgres_port: server.port(), ..shared.addresses().clone() })
+    Ok(Addresses { postgres_port: server.port(), ..pair::shared().await?.clone() })
 }
