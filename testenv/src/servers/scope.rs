@@ -40,7 +40,7 @@ impl Scope {
     /// Like [`Self::create`], with the objects of the script `schema`. It runs only once on each server, in a template.
     pub async fn with_schema(addresses: Addresses, test: &str, schema: &str) -> Result<Self> {
         let name = unique_name(test);
-        database::create(&addresses, &name, schema).await?;
+        Box::pin(database::create(&addresses, &name, schema)).await?;
         Ok(Self { name, vhost: "/".to_owned(), addresses })
     }
 
