@@ -100,7 +100,7 @@ pub(crate) async fn prisma8() -> Result<()> {
     let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
     let project = Project::build(Language::TypeScript, "prisma8", example).await?.with_tables()?;
     // Prisma 8 also sends its session settings whenever it borrows from the application's pool.
-    check_example(&project, 7).await?;
+    check_example(&project, 8).await?;
     check_typescript_adapter(&project, "prisma8").await
 }
 

@@ -249,7 +249,7 @@ pub(super) async fn a_failure_behind_another_handler_costs_no_attempt(subject: S
     let consumer =
         subject.start_with(&env, |it| (it.workers, it.prefetch, it.batch_wait) = (1, 8, LIMIT)).await?;
     let hides_tables = Message { body: "set local search_path = pg_catalog".into(), ..typed("a", "query") };
-    env.send([hides_tables, message("b"), message("c")]).await?;
+    env.send([hides_tables, typed("b", "good"), typed("c", "good")]).await?;
     consumer.wait_line("outcome c process").await?;
     let expected = ["outcome a process", "outcome b process", "outcome c process"];
     assert_eq!(consumer.lines("outcome "), expected, "{subject:?}");
