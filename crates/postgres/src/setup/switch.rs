@@ -130,7 +130,7 @@ pub async fn switch_to_wal(
         admin.batch(SWITCH, Operation::Create, &create).await?;
     }
     source::create_slot(admin, target, options, on_progress).await?;
-    let result = pausing_writers(admin, || hand_over_to_slot(admin, target, &observer)).await;
+    let result = pausing_writers(admin, || switch_to_slot(admin, target, &observer)).await;
     if result.is_err() {
         // Use the same connection: if a commit of unknown outcome is still running, this must wait for it.
         drop_unused_slot(admin, target).await?;
@@ -138,7 +138,7 @@ pub async fn switch_to_wal(
     result
 }
 
-async fn hand_over_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -> Result<(), Error> {
+async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -> Result<(), Error> {
     let slot = target.slot();
     lock_tables(admin, target, "access exclusive").await?;
     require_source_unchanged(admin, target, Source::Polling).await?;

@@ -1,9 +1,9 @@
 //! `postrider init`: creates or upgrades the database objects.
 
-mod handover;
 mod left_out;
 mod own_poller;
 mod summary;
+mod table_changes;
 
 use std::process::ExitCode;
 
@@ -13,8 +13,8 @@ use postrider_postgres::internal::{Skipped, preflight, prune, setup, source};
 use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Source};
 use postrider_relay::RowFilter;
 
-use self::handover::{Handover, is_gap_of_added_table};
 use self::summary::{Summary, print_main_objects, table_list};
+use self::table_changes::{TableChanges, is_gap_of_added_table};
 use super::backfill;
 use crate::cli::{self, Init};
 use crate::config::{Config, build};
@@ -73,14 +73,14 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     if init.existing == Some(cli::Existing::Skip) {
         abandon_backfill(&admin, &target).await?;
     }
-    let handover = Box::pin(Handover::prepare(config, &admin, &target)).await;
+    let table_changes = Box::pin(TableChanges::prepare(config, &admin, &target)).await;
     Box::pin(install(config, init, &admin, &target, &plan)).await?;
     if !init.verbose {
         print(&format!("outbox: {}\n", table_list(target.tables())))?;
     }
     warn_about_privileges(&admin).await?;
-    Box::pin(handover.record(&admin, &target)).await?;
-    Box::pin(handle_existing_rows(config, init, &admin, target, &plan, &handover)).await
+    Box::pin(table_changes.record(&admin, &target)).await?;
+    Box::pin(handle_existing_rows(config, init, &admin, target, &plan, &table_changes)).await
 }
 
 /// Checks the request against the database, without changing anything.
@@ -285,14 +285,15 @@ async fn handle_existing_rows(
     admin: &Admin,
     target: RelayTarget,
     plan: &Plan,
-    handover: &Handover,
+    table_changes: &TableChanges,
 ) -> anyhow::Result<ExitCode> {
     let inspection = preflight::inspect(admin, &target).await?;
     let is_repeated = !plan.is_new() && left_out::has_finished_backfill(&inspection);
     let has_added_rows = inspection.gaps().iter().any(|gap| is_gap_of_added_table(gap, &target));
     if init.existing != Some(cli::Existing::Publish) {
         inspection.check_backfill_done(&target).map_err(postrider_postgres::Error::from)?;
-        Box::pin(handover.report_gaps(admin, &target, init.existing == Some(cli::Existing::Skip))).await?;
+        Box::pin(table_changes.report_gaps(admin, &target, init.existing == Some(cli::Existing::Skip)))
+            .await?;
     } else if has_added_rows && inspection.check_backfill_done(&target).is_ok() {
         let driver = driver(config, init, Policy::Recover);
         let (step, seen) = driver.preview(admin, &target).await?;

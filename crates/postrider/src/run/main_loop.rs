@@ -7,7 +7,7 @@ mod broker_probe;
 mod handover;
 mod marking;
 mod readiness;
-mod takeover;
+mod standby_probe;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -33,7 +33,7 @@ use crate::traces::Traces;
 use handover::Handover;
 use marking::RouteGuard;
 use readiness::PUBLISH_EVERY;
-use takeover::Takeover;
+use standby_probe::StandbyProbe;
 
 /// The exit code after a second signal.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -86,7 +86,7 @@ pub(crate) struct MainLoop<S> {
     receipts: ReceiptWriter,
     route_guard: Option<RouteGuard>,
     drops_unrouted: bool,
-    takeover: Takeover,
+    standby_probe: StandbyProbe,
     handover: Handover,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
@@ -131,7 +131,7 @@ impl<S: EventSource> MainLoop<S> {
             broker: None,
             quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
-            takeover: Takeover::start(config, S::HANDS_OVER)?,
+            standby_probe: StandbyProbe::start(config, S::HANDS_OVER)?,
             handover: Handover::new(config)?,
             maintenance: Maintenance::new(config, target, Arc::clone(&health_state), Arc::clone(&metrics)),
             receipts: ReceiptWriter::default(),
@@ -186,7 +186,7 @@ impl<S: EventSource> MainLoop<S> {
         let accepting = is_prepared && self.receipts.has_room() && self.relay.accepting();
         let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
         let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
-        let competes = self.update_takeover();
+        let competes = self.update_standby_probe();
         tokio::select! {
             // The source comes after the other inputs because under load it is always ready.
             biased;

@@ -2,7 +2,7 @@
 //!
 //! A lack of answers from the broker only starts the search for a successor. The decision takes three runs of the same
 //! [`BrokerProbe`]: a standby's succeeds, then this relay's fails, and then a standby's succeeds again. An outage that all
-//! relays share does not give that sequence, even when it begins or ends between two probes. [`super::takeover`] has the
+//! relays share does not give that sequence, even when it begins or ends between two probes. [`super::standby_probe`] has the
 //! standby's part.
 
 use std::time::{Duration, Instant};
@@ -72,7 +72,7 @@ impl<S: EventSource> MainLoop<S> {
 
     pub(super) fn hand_over(&mut self, why: &str) {
         warn!("handing over to a standby that can use RabbitMQ, because this relay {why}");
-        self.takeover.on_handover(why);
+        self.standby_probe.on_handover(why);
         let cause = self.source.stand_by(SUCCESSOR_TIME);
         self.on_disconnected(cause);
     }
@@ -80,7 +80,7 @@ impl<S: EventSource> MainLoop<S> {
     /// Delays the next attempt of a standby that cannot publish, so that another one usually gets a free slot first.
     pub(super) fn defer_to_other_standbys(&mut self) {
         if self.is_standby()
-            && (matches!(self.broker, Some(State::Down(_))) || self.takeover.has_handed_over())
+            && (matches!(self.broker, Some(State::Down(_))) || self.standby_probe.has_handed_over())
         {
             self.source.stand_by(DEFERRING_PAUSE);
         }

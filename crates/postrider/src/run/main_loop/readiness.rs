@@ -129,7 +129,9 @@ impl<S: EventSource> MainLoop<S> {
                 (NotReady::Starting, "connecting to Postgres".to_owned())
             }
             _ if self.is_standby() && !self.has_broker() => self.explain(NotReady::Broker, snapshot),
-            _ if self.is_standby() && self.takeover.obstacle().is_some() => self.takeover.obstacle()?,
+            _ if self.is_standby() && self.standby_probe.obstacle().is_some() => {
+                self.standby_probe.obstacle()?
+            }
             SessionState::Closed(NoSession::Standby { pid: Some(pid) }) => {
                 (NotReady::Standby, format!("the slot is held by process {pid} of the server"))
             }

@@ -1,7 +1,7 @@
 //! The event source of `postrider run`: whichever source the database records.
 //!
 //! Each source verifies the record when it connects and at every check. The WAL source runs the recovery loop, which
-//! decides whether to switch, so polling hands over to it whenever its record is in doubt. The relay never changes the
+//! decides whether to switch, so polling defers to it whenever its record is in doubt. The relay never changes the
 //! record itself.
 
 use std::sync::Arc;

@@ -30,7 +30,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 type Obstacle = (NotReady, String);
 
 /// Probes both servers while the relay is a standby that is connected to the broker.
-pub(super) struct Takeover {
+pub(super) struct StandbyProbe {
     wanted: watch::Sender<bool>,
     status: watch::Sender<Status>,
     has_been_active: bool,
@@ -53,9 +53,9 @@ struct Probe {
 }
 
 impl<S> MainLoop<S> {
-    /// See [`Takeover::update`].
-    pub(super) fn update_takeover(&mut self) -> bool {
-        self.takeover.update(self.session.is_open(), self.is_standby(), self.has_broker())
+    /// See [`StandbyProbe::update`].
+    pub(super) fn update_standby_probe(&mut self) -> bool {
+        self.standby_probe.update(self.session.is_open(), self.is_standby(), self.has_broker())
     }
 
     pub(super) fn is_standby(&self) -> bool {
@@ -67,7 +67,7 @@ impl<S> MainLoop<S> {
     }
 }
 
-impl Takeover {
+impl StandbyProbe {
     pub(super) fn start(config: &Config, makes_offers: bool) -> Result<Self, ConfigError> {
         let probe = Probe {
             server: build::server(config)?,

@@ -14,13 +14,13 @@ use crate::output::{notice, print};
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The change of tables that one `init` makes.
-pub(super) struct Handover {
+pub(super) struct TableChanges {
     listed: Listed,
     additions: Additions,
     limit: Duration,
 }
 
-impl Handover {
+impl TableChanges {
     /// Call this before the source is changed.
     pub(super) async fn prepare(config: &Config, admin: &Admin, target: &RelayTarget) -> Self {
         let listed = build::listed_tables(config);
