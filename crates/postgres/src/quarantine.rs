@@ -202,6 +202,7 @@ impl Quarantine {
              {plans}"
         );
         let Session { client, server, .. } = &*self.admin.0;
+        client.note_begin();
         let answer = client.raw.simple_query(&begin).await;
         let answer = answer.map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
         let (mut recorded, mut last_decision, mut seen_decision) = (false, 0, 0);

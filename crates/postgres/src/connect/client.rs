@@ -2,14 +2,15 @@
 //!
 //! A pooler runs each transaction in any server session, so nothing may depend on session state. On a pooled
 //! connection, each statement outside [`SqlClient::begin`] therefore gets its own transaction, which applies the
-//! settings with `SET LOCAL` and creates the temporary functions that the statement uses.
+//! settings with `SET LOCAL` and creates the temporary functions that the statement uses. They are dropped before the
+//! commit, so that nothing stays in a session that the application gets next.
 
 use std::pin::pin;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::TryStreamExt as _;
-use futures_util::future::join3;
+use futures_util::future::join4;
 use tokio::sync::Mutex;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
@@ -24,6 +25,13 @@ pub(crate) fn text_parameters(values: &[impl ToSql + Sync]) -> Vec<Parameter<'_>
     values.iter().map(|value| (value as _, Type::TEXT)).collect()
 }
 
+/// The scripts for a set of functions in `pg_temp`.
+#[derive(Clone, Copy)]
+pub(crate) struct TemporaryFunctions {
+    pub(crate) create: &'static str,
+    pub(crate) drop: &'static str,
+}
+
 pub(crate) struct SqlClient {
     /// For callers that manage their own transaction, or that require a direct connection.
     pub(crate) raw: PrimaryClient,
@@ -32,7 +40,9 @@ pub(crate) struct SqlClient {
     pooled_begin: String,
     in_transaction: AtomicBool,
     local_settings: OnceLock<String>,
-    temporary_functions: OnceLock<&'static str>,
+    temporary_functions: OnceLock<TemporaryFunctions>,
+    /// The open transaction has created them on a pooled connection.
+    must_drop_functions: AtomicBool,
     /// A pooler reassigns the server session after each commit, so transactions must not be pipelined.
     turn: Mutex<()>,
 }
@@ -47,6 +57,7 @@ impl SqlClient {
             in_transaction,
             local_settings,
             temporary_functions,
+            must_drop_functions: AtomicBool::new(false),
             turn,
         }
     }
@@ -90,22 +101,38 @@ impl SqlClient {
     }
 
     /// Creates functions in `pg_temp` for later statements. Inside a transaction, call this after [`Self::begin`].
-    pub(crate) async fn create_temporary_functions(&self, script: &'static str) -> Result<(), Error> {
-        self.batch_execute(script).await?;
-        self.temporary_functions.get_or_init(|| script);
-        Ok(())
+    pub(crate) async fn create_temporary_functions(
+        &self,
+        functions: TemporaryFunctions,
+    ) -> Result<(), Error> {
+        self.temporary_functions.get_or_init(|| functions);
+        self.must_drop_functions.store(self.pooled && self.is_in_transaction(), Ordering::Relaxed);
+        self.batch_execute(functions.create).await
     }
 
     /// Begins a READ COMMITTED transaction.
     pub(crate) async fn begin(&self) -> Result<(), Error> {
-        self.in_transaction.store(true, Ordering::Relaxed);
+        self.note_begin();
         self.raw.batch_execute(&self.begin_sql()).await
+    }
+
+    /// Notes that the caller sends [`Self::begin_sql`] itself.
+    pub(crate) fn note_begin(&self) {
+        self.in_transaction.store(true, Ordering::Relaxed);
     }
 
     /// Ends the transaction with `commit` or `rollback`.
     pub(crate) async fn end(&self, command: &str) -> Result<(), Error> {
         self.in_transaction.store(false, Ordering::Relaxed);
-        self.raw.batch_execute(command).await
+        let must_drop = self.must_drop_functions.swap(false, Ordering::Relaxed) && command == "commit";
+        let dropped =
+            Box::pin(self.drop_functions(self.temporary_functions.get().filter(|_| must_drop))).await;
+        dropped.and(self.raw.batch_execute(command).await)
+    }
+
+    async fn drop_functions(&self, functions: Option<&TemporaryFunctions>) -> Result<(), Error> {
+        let Some(functions) = functions else { return Ok(()) };
+        self.raw.batch_execute(functions.drop).await
     }
 
     /// Whether a transaction started by [`Self::begin`] is open.
@@ -126,12 +153,16 @@ impl SqlClient {
             return statement.await;
         }
         let functions = self.temporary_functions.get().filter(|_| sql.contains("pg_temp."));
-        let begin = format!("{}; {}", self.begin_sql(), functions.unwrap_or(&""));
+        let begin = format!("{}; {}", self.begin_sql(), functions.map_or("", |functions| functions.create));
         let _turn = self.turn.lock().await;
-        // The three requests are sent at once, in this order. After an error, COMMIT rolls back.
-        let (started, result, committed) =
-            Box::pin(join3(self.raw.batch_execute(&begin), statement, self.raw.batch_execute("commit")))
-                .await;
-        started.and(result).and_then(|value| committed.map(|()| value))
+        // The requests are sent at once, in this order. After an error, COMMIT rolls back.
+        let (started, result, dropped, committed) = Box::pin(join4(
+            self.raw.batch_execute(&begin),
+            statement,
+            self.drop_functions(functions),
+            self.raw.batch_execute("commit"),
+        ))
+        .await;
+        started.and(result).and_then(|value| dropped.and(committed).map(|()| value))
     }
 }

@@ -248,8 +248,12 @@ pub async fn timeline_history(admin: &Admin, _target: &RelayTarget) -> Result<Ti
 const RECOVERY_LOCK: &str = "hashtextextended('postrider recover ' || $1, 0)";
 
 /// Takes the recovery lock for `slot`, or fails with [`Error::Standby`]. It is released by [`unlock_recovery()`] or when
-/// the connection closes.
+/// the connection closes. A pooler is refused, because it would pass the lock on to another client.
 pub async fn lock_recovery(admin: &Admin, slot: &str) -> Result<(), Error> {
+    if admin.0.server.pooler_detected() {
+        let what = format!("connect to {} as {}", admin.endpoint(), admin.0.server.user);
+        return Err(sqlstate::pooler(&what).into());
+    }
     let statement = format!("select {LIMIT_IDLE_SESSION} where pg_try_advisory_lock({RECOVERY_LOCK})");
     if admin.execute("take the recovery lock", Operation::Relay, &statement, slot).await? == 0 {
         return Err(Error::Standby { pid: None });

@@ -4,6 +4,7 @@
 use postrider_relay::{Columns, EpochUnit, Role};
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
+use crate::connect::client::TemporaryFunctions;
 use crate::connect::encoding::Encoding;
 use crate::connect::server::Server;
 use crate::connect::sqlstate::Operation;
@@ -74,6 +75,8 @@ begin
 exception when others then
   return convert_to(printed, 'SQL_ASCII');
 end $$";
+const DROP_FUNCTIONS: &str = "drop function if exists
+  pg_temp.postrider_member, pg_temp.postrider_time, pg_temp.postrider_due, pg_temp.postrider_utf8";
 
 /// An outbox table.
 #[derive(Clone, Debug)]
@@ -179,7 +182,8 @@ pub(crate) async fn create_helper_functions(admin: &Admin, what: &str, statement
     if !statement.contains("pg_temp.") {
         return Ok(());
     }
-    let created = admin.0.client.create_temporary_functions(FUNCTIONS);
+    let functions = TemporaryFunctions { create: FUNCTIONS, drop: DROP_FUNCTIONS };
+    let created = admin.0.client.create_temporary_functions(functions);
     let created = admin.with_timeout(what, Operation::Operate, QUERY_TIMEOUT, created).await;
     let Server { database, user, .. } = &admin.0.server;
     let explain = |problem: &mut FatalProblem| {

@@ -57,9 +57,15 @@ pub(super) async fn publish(
     }
     let backfill = Backfill { columns: config.outbox.columns(), delivered: None };
     let recovery = Recovery { problem: rows.problem(), slot: SlotRepair::None, backfill };
-    source::lock_recovery(admin, target.slot()).await?;
+    // With polling, the copy is a single transaction that locks the relay's row.
+    let needs_lock = inspection.poller().is_none();
+    if needs_lock {
+        source::lock_recovery(admin, target.slot()).await?;
+    }
     setup::repair(admin, target, &recovery, init.creation.options(), &mut |_| {}).await?;
-    source::unlock_recovery(admin, target.slot()).await?;
+    if needs_lock {
+        source::unlock_recovery(admin, target.slot()).await?;
+    }
     notice("later events of the same aggregates may already have been delivered");
     let exit = backfill::send_existing(config, admin, target).await?;
     if exit != ExitCode::SUCCESS || inspection.poller().is_some() {
