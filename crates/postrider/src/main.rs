@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use postrider_postgres::{Error, Server};
 use serde_json::json;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{Cli, Command};
 use crate::config::{ConfigError, Loaded, Sources};
@@ -83,11 +84,20 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
-    // Use one thread, because passing an event between threads costs more than processing it.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = runtime_for(&cli.command)?;
     let result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());
     result
+}
+
+fn runtime_for(command: &Command) -> std::io::Result<Runtime> {
+    if matches!(command, Command::Replay { .. }) {
+        // Behind a pooler, a replay prints while a transaction is open. A stopped terminal or a full pipe blocks the main
+        // thread, so the connections and their heartbeats run on another.
+        return Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    }
+    // Use one thread, because passing an event between threads costs more than processing it.
+    Builder::new_current_thread().enable_all().build()
 }
 
 async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCode> {
