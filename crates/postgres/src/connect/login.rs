@@ -199,11 +199,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     let version = u32::try_from(version).unwrap_or_default();
     let mut timeouts = ServerTimeouts::choose(row.get("timeouts"), server.on_slow_call.is_some())
         .map_err(|e| LoginFailure::outage(&endpoint, e))?;
-    // Through a pooler, this only finds out whether the server accepts the settings.
-    if client.batch_execute(&timeouts.statements(pooled)).await.is_err() {
-        timeouts.omit_connection_check();
-        client.batch_execute(&timeouts.statements(pooled)).await.map_err(failed)?;
-    }
+    timeouts.apply(&client, &endpoint.to_string(), pooled).await.map_err(failed)?;
     let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
     let logical = row.get(5);

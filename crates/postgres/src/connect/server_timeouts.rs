@@ -14,9 +14,13 @@
 //! [heartbeat](super::heartbeat). Code must also read a result without pausing, because `tcp_user_timeout` ends a connection
 //! whose receive buffer stays full. The slot's stream does pause, so it never gets that setting.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Mutex, PoisonError};
 
 use serde::Deserialize;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use crate::error::mentions;
 
 const IDLE_IN_TRANSACTION: &str = "idle_in_transaction_session_timeout";
 const WAL_SENDER: &str = "wal_sender_timeout";
@@ -45,6 +49,14 @@ const DEFAULTS: [(&str, u32); 7] = [
 /// session lock.
 pub(crate) const LIMIT_IDLE_SESSION: &str =
     "set_config('idle_session_timeout', current_setting('idle_in_transaction_session_timeout'), false)";
+
+/// The settings that the server at each address lacks. It logs every attempt to use one, so a process tries only once.
+static UNSUPPORTED: Mutex<BTreeMap<String, Vec<&str>>> = Mutex::new(BTreeMap::new());
+
+/// Whether a setting depends on the server's operating system.
+fn is_optional(name: &str) -> bool {
+    name == CONNECTION_CHECK || name.starts_with("tcp_")
+}
 
 /// The value with which a setting began the session.
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -86,9 +98,60 @@ impl ServerTimeouts {
         Ok(Self(values.into()))
     }
 
-    /// Leaves out the setting that some platforms do not support.
-    pub(super) fn omit_connection_check(&mut self) {
-        self.0.retain(|(name, _)| *name != CONNECTION_CHECK);
+    /// Applies the values to a new session, and leaves out those that the server at `address` lacks. Through a pooler, this
+    /// only finds out which those are.
+    pub(super) async fn apply(
+        &mut self,
+        client: &Client,
+        address: &str,
+        pooled: bool,
+    ) -> Result<(), tokio_postgres::Error> {
+        let known = || UNSUPPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unsupported = known().get(address).cloned().unwrap_or_default();
+        let answer = loop {
+            self.0.retain(|(name, _)| !unsupported.contains(name));
+            let shown: Vec<_> = self
+                .0
+                .iter()
+                .map(|(name, _)| format!("pg_catalog.current_setting('{name}') as {name}"))
+                .collect();
+            match client
+                .simple_query(&format!("{}; select {}", self.statements(pooled), shown.join(", ")))
+                .await
+            {
+                Ok(answer) => break answer,
+                Err(error) => {
+                    let refused = error
+                        .as_db_error()
+                        .and_then(|error| self.refused(error.code().code(), error.message()));
+                    unsupported.push(refused.ok_or(error)?);
+                }
+            }
+        };
+        // The server accepts a socket option that it lacks, logs that, and shows the value 0.
+        for message in &answer {
+            if let SimpleQueryMessage::Row(row) = message {
+                unsupported.extend(self.optional().filter(|name| row.get(*name) == Some("0")));
+            }
+        }
+        self.0.retain(|(name, _)| !unsupported.contains(name));
+        known().insert(address.to_owned(), unsupported);
+        Ok(())
+    }
+
+    /// The settings that are turned on, and that a server may lack.
+    fn optional(&self) -> impl Iterator<Item = &'static str> {
+        self.0.iter().filter(|(name, value)| is_optional(name) && *value > 0).map(|(name, _)| *name)
+    }
+
+    /// The setting to leave out after an error. A lost connection, a lack of resources or a cancellation says nothing about
+    /// the settings.
+    fn refused(&self, sqlstate: &str, message: &str) -> Option<&'static str> {
+        if ["08", "53", "57"].iter().any(|class| sqlstate.starts_with(class)) {
+            return None;
+        }
+        let named = self.optional().find(|name| mentions(message, name));
+        named.or_else(|| self.optional().find(|name| *name == CONNECTION_CHECK))
     }
 
     /// Statements that apply the values to the session or, if `is_local` is true, to the transaction.
@@ -109,6 +172,24 @@ impl ServerTimeouts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_refusal_leaves_out_a_setting() {
+        let timeouts = ServerTimeouts(DEFAULTS.into());
+        for (sqlstate, message, expected) in [
+            (
+                "22023",
+                "invalid value for parameter \"client_connection_check_interval\": 1000",
+                Some(CONNECTION_CHECK),
+            ),
+            ("42704", "unbekannter Konfigurationsparameter »tcp_user_timeout«", Some("tcp_user_timeout")),
+            ("0A000", "not supported", Some(CONNECTION_CHECK)),
+            ("57014", "canceling statement due to user request", None),
+        ] {
+            assert_eq!(timeouts.refused(sqlstate, message), expected, "{message}");
+        }
+        assert_eq!(ServerTimeouts(vec![(WAL_SENDER, 1)]).refused("22023", WAL_SENDER), None);
+    }
 
     #[test]
     fn an_explicit_value_wins_over_the_default() {
