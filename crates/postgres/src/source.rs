@@ -8,6 +8,7 @@ pub(crate) mod failover;
 pub mod handover;
 pub(crate) mod polling;
 pub(crate) mod wal;
+pub mod watch;
 
 pub(crate) use backfill::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
 pub use backfill::records::stored_backfill_rows;

@@ -21,6 +21,12 @@ impl Admin {
         }
     }
 
+    /// Whether the session may have a lock that other processes wait for.
+    pub(crate) fn may_hold_locks(&self) -> bool {
+        self.0.client.is_in_transaction()
+            || !self.0.heartbeat.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
     pub(crate) fn stop_heartbeat(&self) {
         *self.0.heartbeat.lock().unwrap_or_else(PoisonError::into_inner) = JoinSet::new();
     }

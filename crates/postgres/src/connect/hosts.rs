@@ -33,10 +33,13 @@ impl Admin {
         for result in probe(server).await {
             match result.and_then(Admin::unless_superseded) {
                 Ok(admin) => best = best.or(Some(admin)),
-                Err(Error::Outage(why)) => outages.push(why),
+                Err(outage @ Error::Outage(_)) => outages.push(outage),
                 Err(other) => problem = problem.or(Some(other)),
             }
         }
+        // The combined error has the SQLSTATE of its last part, and a standby relay must recognize a connection limit.
+        outages.sort_by_key(Error::is_too_many_connections);
+        let outages: Vec<_> = outages.iter().map(Error::to_string).collect();
         // A rejection is fatal only if every host answered, because an unreachable one might accept the login.
         best.ok_or_else(|| {
             problem.filter(|_| outages.is_empty()).unwrap_or_else(|| Error::Outage(outages.join("; ")))

@@ -262,6 +262,16 @@ pub async fn lock_recovery(admin: &Admin, slot: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Whether any session has the recovery lock for `slot`.
+pub(crate) async fn is_recovery_locked(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    let statement = format!(
+        "select from pg_locks l join pg_database d on d.oid = l.database and d.datname = current_database()
+         where l.locktype = 'advisory' and l.granted and l.objsubid = 1
+           and ((l.classid::bigint << 32) | l.objid::bigint) = {RECOVERY_LOCK}"
+    );
+    admin.exists("look for a recovery", Operation::Relay, &statement, &[slot]).await
+}
+
 /// Releases the lock taken by [`lock_recovery()`].
 pub async fn unlock_recovery(admin: &Admin, slot: &str) -> Result<(), Error> {
     admin.stop_heartbeat();

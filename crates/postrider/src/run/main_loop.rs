@@ -113,6 +113,7 @@ impl<S: EventSource> MainLoop<S> {
         let (server, target) = (build::server(config)?, build::target(config)?);
         let publisher = build::publisher(config)?;
         let traces = Traces::start(&config.postgres.slot, &metrics);
+        let standby_probe = StandbyProbe::start(config, source.watch().clone(), S::HANDS_OVER)?;
         let mut options = Options::default();
         options.spill_bytes = config.limits.spill_bytes;
         options.auto_retry = config.quarantine.auto_retry;
@@ -131,7 +132,7 @@ impl<S: EventSource> MainLoop<S> {
             broker: None,
             quarantine: QuarantineWorker::new(server, target.clone()),
             quarantine_error: None,
-            standby_probe: StandbyProbe::start(config, S::HANDS_OVER)?,
+            standby_probe,
             handover: Handover::new(config)?,
             maintenance: Maintenance::new(config, target, Arc::clone(&health_state), Arc::clone(&metrics)),
             receipts: ReceiptWriter::default(),

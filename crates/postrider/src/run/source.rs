@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::preflight::tables;
 use postrider_postgres::internal::setup::own_poller;
+use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::internal::{doctor, prune};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
@@ -54,6 +55,12 @@ pub(crate) trait EventSource {
 
     /// Releases the slot or the lease if this relay has it, and does not try to take it during `pause`.
     fn stand_by(&mut self, pause: Duration) -> NoSession;
+
+    /// What the source waits for while it has no session.
+    fn watch(&self) -> &Watch;
+
+    /// A connection of the session on which no transaction stays open, so that others can use it too.
+    fn connection(&self) -> Option<&Admin>;
 
     /// Called when a quarantine job has found that the session's [`Fence`] no longer holds.
     fn on_fenced(&mut self, error: Error);

@@ -1,5 +1,6 @@
 //! Finds out on new connections whether this relay could publish. No message reaches a queue.
 
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use postrider_rabbitmq::{Endpoint, ExchangeFound, Settings, WriteFound, inspect};
 
@@ -48,7 +49,8 @@ impl BrokerProbe {
     }
 
     async fn try_endpoint(&self, endpoint: &Endpoint) -> Access {
-        let inspection = match Box::pin(inspect(endpoint, &self.settings)).await {
+        // Erasing lapin's types keeps the callers within the compiler's recursion limit.
+        let inspection = match inspect(endpoint, &self.settings).boxed().await {
             Ok(inspection) => inspection,
             Err(outage) => return Access::Failed(escape(&format!("failed to {outage}"))),
         };

@@ -8,8 +8,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use postrider_postgres::internal::source::handover::{SIGNAL_DURATION, request};
-use postrider_postgres::{Admin, Error, Server};
+use postrider_postgres::internal::source::handover::{wait_for_end_of_offers, wait_for_offer};
+use postrider_postgres::{Admin, Error};
 use postrider_rabbitmq::State;
 use postrider_relay::{Snapshot, WindowEnd};
 use tokio::time::sleep;
@@ -17,15 +17,15 @@ use tracing::{debug, warn};
 
 use super::MainLoop;
 use super::broker_probe::{Access, BrokerProbe};
-use crate::config::{Config, ConfigError, build};
+use crate::config::{Config, ConfigError};
 use crate::run::source::EventSource;
 
 /// How long publishing must fail before the search begins. An ordinary reconnection takes less.
 const SEARCH_AFTER: Duration = Duration::from_secs(5);
 /// Failures count as one period if they are at most this far apart, as retries are with the default settings.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
-/// The pause between two requests. It is shorter than an offer, so that none is missed.
-const REQUEST_PAUSE: Duration = Duration::from_millis(500);
+/// A second offer that takes longer may only show that a shared outage has ended, so this relay repeats its own probe.
+const FAILURE_VALID_FOR: Duration = Duration::from_secs(6);
 /// The pause after this relay's own probe has succeeded, or PostgreSQL has not answered.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// How long a relay leaves the slot to its successor before it competes again.
@@ -37,7 +37,7 @@ const DEFERRING_PAUSE: Duration = Duration::from_secs(3);
 pub(super) struct Handover {
     search: Search,
     failures: Failures,
-    running: Option<BoxFuture<'static, String>>,
+    running: Option<BoxFuture<'static, Option<String>>>,
 }
 
 /// The first and the latest time at which the relay has waited in vain since the broker last answered a whole window.
@@ -46,7 +46,6 @@ struct Failures(Option<(Instant, Instant)>);
 
 #[derive(Clone)]
 struct Search {
-    server: Server,
     slot: String,
     probe: BrokerProbe,
 }
@@ -63,10 +62,12 @@ impl<S: EventSource> MainLoop<S> {
             self.handover.failures.record(now);
         }
         let Handover { search, failures, running } = &mut self.handover;
-        if failures.persist(now) {
-            running.get_or_insert_with(|| Box::pin(search.clone().run()));
-        } else {
+        if !failures.persist(now) {
             *running = None;
+        } else if running.is_none()
+            && let Some(admin) = self.source.connection()
+        {
+            *running = Some(Box::pin(search.clone().run(admin.clone())));
         }
     }
 
@@ -89,8 +90,7 @@ impl<S: EventSource> MainLoop<S> {
 
 impl Handover {
     pub(super) fn new(config: &Config) -> Result<Self, ConfigError> {
-        let (server, probe) = (build::server(config)?, BrokerProbe::new(config)?);
-        let search = Search { server, slot: config.postgres.slot.clone(), probe };
+        let search = Search { slot: config.postgres.slot.clone(), probe: BrokerProbe::new(config)? };
         Ok(Self { search, failures: Failures::default(), running: None })
     }
 
@@ -109,10 +109,14 @@ impl Handover {
 
     /// Waits until a standby should take over, and returns what this relay has failed to do. Cancel safe.
     pub(super) async fn due(&mut self) -> String {
-        let Some(search) = &mut self.running else { return std::future::pending().await };
-        let why = search.await;
-        self.reset();
-        why
+        if let Some(search) = &mut self.running
+            && let Some(why) = search.await
+        {
+            self.reset();
+            return why;
+        }
+        self.running = None;
+        std::future::pending().await
     }
 }
 
@@ -131,29 +135,35 @@ impl Failures {
 }
 
 impl Search {
-    async fn run(self) -> String {
-        loop {
-            match Box::pin(self.compare_with_standby()).await {
-                Ok(Some(why)) => return why,
-                Ok(None) => {}
-                Err(error) => debug!("could not look for a standby: {error}"),
-            }
-            sleep(RETRY_AFTER).await;
+    /// Returns `None` when it is time to search again, on the connection that the session has by then.
+    async fn run(self, admin: Admin) -> Option<String> {
+        match Box::pin(self.compare_with_standby(admin)).await {
+            Ok(Some(why)) => return Some(why),
+            Ok(None) => {}
+            Err(error) => debug!("could not look for a standby: {error}"),
         }
+        sleep(RETRY_AFTER).await;
+        None
     }
 
-    /// Waits for a standby's offer. Returns this relay's failure if the standby does better.
-    async fn compare_with_standby(&self) -> Result<Option<String>, Error> {
-        let admin = Admin::connect(&self.server).await?;
-        while !request(&admin, &self.slot).await? {
-            sleep(REQUEST_PAUSE).await;
+    /// Waits for a standby's offers, however slow it is. Returns this relay's failure if the standby does better.
+    async fn compare_with_standby(&self, admin: Admin) -> Result<Option<String>, Error> {
+        wait_for_offer(&admin, &self.slot).await?;
+        let (failure, ended) = tokio::join!(self.own_failure(), wait_for_end_of_offers(&admin, &self.slot));
+        ended?;
+        if failure.is_none() {
+            return Ok(None);
         }
-        // The offer must have ended before the next request, so that the next one rests on a new probe.
-        let (access, ()) = tokio::join!(self.probe.run(), sleep(SIGNAL_DURATION));
-        let (Access::Denied(why) | Access::Failed(why)) = access else { return Ok(None) };
-        // A slow standby may answer the first request only after it has ended.
-        let is_confirmed = request(&admin, &self.slot).await? || request(&admin, &self.slot).await?;
-        Ok(is_confirmed.then_some(why))
+        let failed_at = Instant::now();
+        wait_for_offer(&admin, &self.slot).await?;
+        Ok(if failed_at.elapsed() > FAILURE_VALID_FOR { self.own_failure().await } else { failure })
+    }
+
+    async fn own_failure(&self) -> Option<String> {
+        match self.probe.run().await {
+            Access::Denied(why) | Access::Failed(why) => Some(why),
+            Access::Usable | Access::Blocked => None,
+        }
     }
 }
 

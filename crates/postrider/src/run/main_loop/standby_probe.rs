@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::doctor::check_takeover;
 use postrider_postgres::internal::source::handover::{is_requested, offer};
-use postrider_postgres::{Admin, Error, RelayTarget, Server};
+use postrider_postgres::internal::source::watch::Watch;
+use postrider_postgres::{Error, RelayTarget, Server};
 use postrider_rabbitmq::State;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::broker_probe::{Access, BrokerProbe};
@@ -22,6 +23,7 @@ use crate::run::source::NoSession;
 
 /// The pause after a successful probe. Each probe briefly uses a walsender.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
+/// The pause after a failed probe. While PostgreSQL is the obstacle, it doubles up to [`REPEAT_AFTER`].
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// How often a standby looks for a request to take over. It is shorter than a request.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -31,10 +33,18 @@ type Obstacle = (NotReady, String);
 
 /// Probes both servers while the relay is a standby that is connected to the broker.
 pub(super) struct StandbyProbe {
-    wanted: watch::Sender<bool>,
+    role: watch::Sender<Role>,
     status: watch::Sender<Status>,
     has_been_active: bool,
     _probe: JoinSet<()>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Standby,
+    StandbyWithoutBroker,
+    /// The relay is active, or cannot use PostgreSQL.
+    Other,
 }
 
 struct Status {
@@ -48,6 +58,7 @@ struct Status {
 struct Probe {
     server: Server,
     target: RelayTarget,
+    source: Watch,
     broker: BrokerProbe,
     makes_offers: bool,
 }
@@ -68,18 +79,19 @@ impl<S> MainLoop<S> {
 }
 
 impl StandbyProbe {
-    pub(super) fn start(config: &Config, makes_offers: bool) -> Result<Self, ConfigError> {
+    pub(super) fn start(config: &Config, source: Watch, makes_offers: bool) -> Result<Self, ConfigError> {
         let probe = Probe {
             server: build::server(config)?,
             target: build::target(config)?,
+            source,
             broker: BrokerProbe::new(config)?,
             makes_offers,
         };
         let obstacle = Some((NotReady::Starting, "checking whether this standby could take over".to_owned()));
         let status = watch::Sender::new(Status { can_publish: false, has_handed_over: false, obstacle });
-        let (wanted, mut task) = (watch::Sender::new(false), JoinSet::new());
-        task.spawn(probe.run(wanted.subscribe(), status.clone()));
-        Ok(Self { wanted, status, has_been_active: false, _probe: task })
+        let (role, mut task) = (watch::Sender::new(Role::Other), JoinSet::new());
+        task.spawn(probe.run(role.subscribe(), status.clone()));
+        Ok(Self { role, status, has_been_active: false, _probe: task })
     }
 
     /// Takes the relay's current state, and returns whether it may compete for the slot or the lease.
@@ -88,8 +100,12 @@ impl StandbyProbe {
     /// applies from the moment at which it finds the slot taken, so no connection attempt is ever left suspended.
     fn update(&mut self, is_active: bool, is_standby: bool, has_broker: bool) -> bool {
         self.has_been_active |= is_active;
-        let wanted = is_standby && has_broker;
-        self.wanted.send_if_modified(|current| std::mem::replace(current, wanted) != wanted);
+        let role = match (is_standby, has_broker) {
+            (true, true) => Role::Standby,
+            (true, false) => Role::StandbyWithoutBroker,
+            (false, _) => Role::Other,
+        };
+        self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
         !is_standby || self.has_been_active || self.status.borrow().can_publish
     }
 
@@ -111,16 +127,16 @@ impl StandbyProbe {
 }
 
 impl Probe {
-    async fn run(self, mut wanted: watch::Receiver<bool>, report: watch::Sender<Status>) {
-        let mut logged = None;
-        while wanted.wait_for(|wanted| *wanted).await.is_ok() {
-            let Status { can_publish, has_handed_over, .. } = *report.borrow();
-            let mut result = self.check_broker(can_publish, has_handed_over).await;
-            if result.is_ok() {
-                report.send_modify(|status| (status.can_publish, status.has_handed_over) = (true, false));
-                result = Box::pin(self.check_postgres()).await;
+    async fn run(self, mut role: watch::Receiver<Role>, report: watch::Sender<Status>) {
+        let (mut logged, mut pause, mut login_due) = (None, RETRY_AFTER, Instant::now());
+        while let Ok(current) = role.wait_for(|role| *role != Role::Other).await.map(|role| *role) {
+            if current == Role::StandbyWithoutBroker {
+                if timeout(RETRY_AFTER, role.changed()).await.is_err() {
+                    self.log_in_if_due(&mut login_due).await;
+                }
+                continue;
             }
-            let obstacle = result.err();
+            let obstacle = self.check(&report).await.err();
             match &obstacle {
                 _ if obstacle == logged => {}
                 Some((_, why)) => warn!("this standby could not take over: {why}"),
@@ -128,11 +144,37 @@ impl Probe {
             }
             logged.clone_from(&obstacle);
             report.send_modify(|status| status.obstacle = obstacle);
-            if logged.is_some() {
-                sleep(RETRY_AFTER).await;
-            } else {
-                self.answer_requests(&wanted).await;
+            match logged {
+                None => {
+                    pause = RETRY_AFTER;
+                    self.answer_requests(&role).await;
+                }
+                Some((NotReady::Broker, _)) => {
+                    tokio::join!(sleep(RETRY_AFTER), self.log_in_if_due(&mut login_due));
+                }
+                Some(_) => {
+                    sleep(pause).await;
+                    pause = REPEAT_AFTER.min(pause * 2);
+                }
             }
+        }
+    }
+
+    async fn check(&self, report: &watch::Sender<Status>) -> Result<(), Obstacle> {
+        let Status { can_publish, has_handed_over, .. } = *report.borrow();
+        self.check_broker(can_publish, has_handed_over).await?;
+        report.send_modify(|status| (status.can_publish, status.has_handed_over) = (true, false));
+        Box::pin(self.check_postgres()).await
+    }
+
+    /// A standby that cannot publish needs no check of PostgreSQL, but it still needs [`Watch::log_in`].
+    async fn log_in_if_due(&self, due: &mut Instant) {
+        if Instant::now() < *due {
+            return;
+        }
+        *due = Instant::now() + REPEAT_AFTER;
+        if let Err(error) = Box::pin(self.source.log_in(&self.server)).await {
+            debug!("this standby could not log in: {error}");
         }
     }
 
@@ -150,9 +192,9 @@ impl Probe {
     }
 
     /// Answers the active relay's requests until the next probe is due.
-    async fn answer_requests(&self, wanted: &watch::Receiver<bool>) {
+    async fn answer_requests(&self, role: &watch::Receiver<Role>) {
         let end = Instant::now() + REPEAT_AFTER;
-        while Instant::now() < end && *wanted.borrow() {
+        while Instant::now() < end && *role.borrow() == Role::Standby {
             if self.makes_offers
                 && let Err(error) = Box::pin(self.answer_request()).await
             {
@@ -163,10 +205,10 @@ impl Probe {
     }
 
     async fn answer_request(&self) -> Result<(), Error> {
-        let (admin, slot) = (Admin::connect(&self.server).await?, self.target.slot());
-        if is_requested(&admin, slot).await? {
+        let (connection, slot) = (|| self.source.connection(&self.server), self.target.slot());
+        if is_requested(&connection().await?, slot).await? {
             match self.broker.run().await {
-                Access::Usable => offer(&admin, slot).await?,
+                Access::Usable => offer(&connection().await?, slot).await?,
                 // The broker needs some time to notice that a blocked probe has left.
                 Access::Blocked => sleep(REPEAT_AFTER).await,
                 Access::Denied(_) | Access::Failed(_) => {}
@@ -176,7 +218,7 @@ impl Probe {
     }
 
     async fn check_postgres(&self) -> Result<(), Obstacle> {
-        let check = async { check_takeover(&Admin::connect(&self.server).await?, &self.target).await };
+        let check = async { check_takeover(&self.source.log_in(&self.server).await?, &self.target).await };
         check.await.map_err(|error| (NotReady::Postgres, error.to_string()))
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::{self, Listed, Unlisted};
+use postrider_postgres::internal::source::watch::{Next, Wait, Watch};
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, Lease, LeaseHolder, PollStream, RelayTarget, Server, Source,
@@ -24,7 +25,6 @@ use super::{EventSource, Fence, IdScope, NoSession, Session, SourceEvent, check_
 use crate::config::{self, Config, ConfigError, build};
 use crate::health::{self, HealthState, NotReady};
 use crate::run::recovery::driver::{Driver, GONE_BACK_ADVICE};
-use crate::run::reuse_or_connect;
 
 /// Polls while it has the lease, and reconnects with backoff.
 pub(crate) struct Polling {
@@ -42,6 +42,7 @@ struct Settings {
     server: Server,
     target: RelayTarget,
     listed: Listed,
+    watch: Watch,
     polling: config::Polling,
     check_every: Duration,
     stalled_after: Duration,
@@ -54,8 +55,8 @@ struct Settings {
 }
 
 enum State {
-    /// Waiting for the next attempt. A standby keeps its connection.
-    Waiting(Instant, Option<Admin>),
+    /// Waiting for the next attempt.
+    Waiting(Instant),
     Connecting(BoxFuture<'static, Result<Attempt, Error>>),
     Active(Box<Active>),
     /// Releasing the lease, and then waiting until the given time.
@@ -64,11 +65,13 @@ enum State {
 
 enum Attempt {
     Connected(Box<Active>, Box<Session>),
-    Standby { admin: Admin, finished: bool },
+    Standby { finished: bool },
 }
 
 struct Active {
     stream: PollStream,
+    /// The connection that has the lease.
+    admin: Admin,
     /// Completes when the session must end.
     monitor: BoxFuture<'static, Error>,
     inspection: watch::Receiver<Box<Inspection>>,
@@ -76,23 +79,31 @@ struct Active {
 }
 
 impl Settings {
-    async fn connect(
-        self,
-        standby: Option<Admin>,
-        holder: LeaseHolder,
-        is_first: bool,
-    ) -> Result<Attempt, Error> {
-        // With several hosts, a kept connection could lead to a former primary.
-        let admin = reuse_or_connect(standby.filter(|admin| !admin.has_other_hosts()), &self.server).await?;
-        let standbys = preflight::standbys(&admin).await?;
-        let attempt = async {
-            preflight::require_source(&admin, self.target.slot(), Source::Polling).await?;
-            match self.take_lease(admin.clone(), holder, is_first).await {
-                Err(error) => Err(preflight::blame_own_tables(&admin, error).await),
-                attempt => attempt,
-            }
+    async fn connect(self, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
+        let slot = self.target.slot();
+        let admin = match self.watch.begin_attempt(&self.server, slot).await? {
+            Next::Inspect(admin) => admin,
+            Next::Wait(Wait::Lease { .. }) => return Ok(Attempt::Standby { finished: false }),
+            Next::Wait(wait) => return Err(wait.into_error()),
         };
-        attempt.await.map_err(|error| standbys.explain(error))
+        // Only this step can leave a connection that is worth keeping after an error. A later one may have taken the lease.
+        if let Err(error) = preflight::require_source(&admin, slot, Source::Polling).await {
+            let wait = matches!(error, Error::Outage(_)).then(|| Wait::PollingTables(error.to_string()));
+            self.watch.finish_attempt(&admin, slot, wait).await;
+            return Err(error);
+        }
+        let attempt = Box::pin(self.inspect(&admin, holder, is_first)).await;
+        let wait = matches!(attempt, Ok(Attempt::Standby { .. })).then_some(Wait::Lease { until: self.end });
+        self.watch.finish_attempt(&admin, slot, wait).await;
+        attempt
+    }
+
+    async fn inspect(&self, admin: &Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
+        let standbys = preflight::standbys(admin).await?;
+        match self.clone().take_lease(admin.clone(), holder, is_first).await {
+            Err(error) => Err(standbys.explain(preflight::blame_own_tables(admin, error).await)),
+            attempt => attempt,
+        }
     }
 
     async fn take_lease(self, admin: Admin, holder: LeaseHolder, is_first: bool) -> Result<Attempt, Error> {
@@ -105,7 +116,7 @@ impl Settings {
         let lease = match Lease::acquire(&admin, target, holder, self.polling.lease).await {
             Err(Error::Standby { .. }) => {
                 let finished = self.end.is_some() && preflight::confirmed(&admin, target).await? >= self.end;
-                return Ok(Attempt::Standby { admin, finished });
+                return Ok(Attempt::Standby { finished });
             }
             lease => lease?,
         };
@@ -128,7 +139,7 @@ impl Settings {
         inspection.mark_changed();
         let pinned = Settings { server: server.clone(), ..self };
         let monitor = Box::pin(monitor::run(pinned, admin.wait_until_superseded(), latest));
-        let active = Active { stream, monitor, inspection, requested_check: None };
+        let active = Active { stream, admin, monitor, inspection, requested_check: None };
         let session = Session {
             fence: Fence::Lease(holder),
             server,
@@ -164,6 +175,7 @@ impl Polling {
             server: build::server(config)?,
             target: build::target(config)?,
             listed: build::listed_tables(config),
+            watch: Watch::default(),
             polling: config.polling,
             check_every: config.postgres.report_every,
             stalled_after: config.http.stalled_after,
@@ -175,7 +187,7 @@ impl Polling {
         Ok(Self {
             settings,
             holder: LeaseHolder { process: fastrand::u64(..), session: 0 },
-            state: State::Waiting(Instant::now(), None),
+            state: State::Waiting(Instant::now()),
             reconnect: Reconnect::default(),
             has_connected: false,
             finished_elsewhere: false,
@@ -188,14 +200,20 @@ impl Polling {
         self
     }
 
+    /// Shares the [`Watch`] of the other source.
+    pub(super) fn with_watch(mut self, watch: Watch) -> Self {
+        self.settings.watch = watch;
+        self
+    }
+
     /// Applies `recover.auto`.
     pub(super) fn with_repair(mut self, repair: Option<Arc<Driver>>) -> Self {
         self.settings.repair = repair;
         self
     }
 
-    fn retry_later(&mut self, cause: NoSession, standby: Option<Admin>) -> NoSession {
-        self.state = State::Waiting(self.reconnect.after(&cause), standby);
+    fn retry_later(&mut self, cause: NoSession) -> NoSession {
+        self.state = State::Waiting(self.reconnect.after(&cause));
         self.settings.health_state.set_source(health::Source::Polling(None));
         cause
     }
@@ -207,9 +225,9 @@ impl Polling {
                 (self.state, self.reconnect) = (State::Active(active), Reconnect::default());
                 SourceEvent::Connected(session)
             }
-            Attempt::Standby { admin, finished } => {
+            Attempt::Standby { finished } => {
                 self.finished_elsewhere = finished;
-                SourceEvent::Disconnected(self.retry_later(NoSession::Leased, Some(admin)))
+                SourceEvent::Disconnected(self.retry_later(NoSession::Leased))
             }
         }
     }
@@ -219,11 +237,10 @@ impl EventSource for Polling {
     async fn next(&mut self, accepting: bool) -> SourceEvent {
         let result = loop {
             match &mut self.state {
-                State::Waiting(until, standby) => {
+                State::Waiting(until) => {
                     sleep_until((*until).into()).await;
                     self.holder.session += 1;
-                    let attempt =
-                        self.settings.clone().connect(standby.take(), self.holder, !self.has_connected);
+                    let attempt = self.settings.clone().connect(self.holder, !self.has_connected);
                     self.state = State::Connecting(Box::pin(attempt));
                 }
                 State::Connecting(attempt) => break attempt.await.map(|attempt| self.on_attempt(attempt)),
@@ -231,7 +248,7 @@ impl EventSource for Polling {
                 State::Releasing(release, until) => {
                     // If this fails, the lease expires.
                     release.await;
-                    self.state = State::Waiting(*until, None);
+                    self.state = State::Waiting(*until);
                 }
             }
         };
@@ -262,20 +279,25 @@ impl EventSource for Polling {
     }
 
     fn disconnect(&mut self, why: &str) -> NoSession {
-        self.retry_later(NoSession::Outage(why.to_owned()), None)
+        self.retry_later(NoSession::Outage(why.to_owned()))
     }
 
     fn stand_by(&mut self, pause: Duration) -> NoSession {
         let until = Instant::now() + pause;
-        match std::mem::replace(&mut self.state, State::Waiting(until, None)) {
-            State::Active(active) => {
-                self.state = State::Releasing(Box::pin(active.stream.close(pause)), until);
-            }
-            State::Waiting(_, standby) => self.state = State::Waiting(until, standby),
-            State::Connecting(_) | State::Releasing(..) => {}
+        if let State::Active(active) = std::mem::replace(&mut self.state, State::Waiting(until)) {
+            self.state = State::Releasing(Box::pin(active.stream.close(pause)), until);
         }
         self.settings.health_state.set_source(health::Source::Polling(None));
         NoSession::Leased
+    }
+
+    fn watch(&self) -> &Watch {
+        &self.settings.watch
+    }
+
+    fn connection(&self) -> Option<&Admin> {
+        let State::Active(active) = &self.state else { return None };
+        Some(&active.admin)
     }
 
     fn on_fenced(&mut self, error: Error) {

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use postrider_postgres::{Error, FatalProblem, Inspection, Reason, StandbyFacts};
+use postrider_postgres::internal::source::watch::Watch;
+use postrider_postgres::{Admin, Error, FatalProblem, Inspection, Reason, StandbyFacts};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tracing::warn;
 
@@ -47,10 +48,12 @@ impl RecordedSource {
     ) -> Result<Self, ConfigError> {
         let (driver, repair) = Driver::for_run(config, metrics);
         let driver = Arc::new(driver);
+        let wal = Box::new(Replication::new(config, Arc::clone(&driver))?);
+        let polling = Polling::new(config, health_state)?.with_watch(wal.watch().clone());
         Ok(Self {
-            wal: Box::new(Replication::new(config, Arc::clone(&driver))?),
+            wal,
             driver,
-            polling: Box::new(Polling::new(config, health_state)?.with_repair(repair.map(Arc::new))),
+            polling: Box::new(polling.with_repair(repair.map(Arc::new))),
             polls: false,
             missing: None,
             polled: Lsn(0),
@@ -138,6 +141,14 @@ impl EventSource for RecordedSource {
 
     fn stand_by(&mut self, pause: Duration) -> NoSession {
         current!(self.stand_by(pause))
+    }
+
+    fn watch(&self) -> &Watch {
+        current!(self.watch())
+    }
+
+    fn connection(&self) -> Option<&Admin> {
+        current!(self.connection())
     }
 
     fn on_fenced(&mut self, error: Error) {

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::internal::preflight::tables::{Listed, Unlisted};
 use postrider_postgres::internal::setup;
+use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
     SlotStream,
@@ -90,6 +91,7 @@ pub(crate) struct Replication {
     /// The source is finished once this position is acknowledged.
     end: Option<Lsn>,
     reconnect: Reconnect,
+    watch: Watch,
     has_connected: bool,
 }
 
@@ -210,6 +212,7 @@ impl Replication {
             coverage_warnings: Vec::new(),
             end: None,
             reconnect: Reconnect::default(),
+            watch: Watch::default(),
             has_connected: false,
         })
     }
@@ -381,6 +384,15 @@ impl EventSource for Replication {
 
     fn disconnect(&mut self, why: &str) -> NoSession {
         self.retry_later(NoSession::Outage(why.to_owned()))
+    }
+
+    fn watch(&self) -> &Watch {
+        &self.watch
+    }
+
+    fn connection(&self) -> Option<&Admin> {
+        let State::Streaming(streaming) = &self.state else { return self.admin.as_ref() };
+        Some(&streaming.acks.admin)
     }
 
     fn stand_by(&mut self, pause: Duration) -> NoSession {

@@ -52,7 +52,7 @@ impl Pacing {
 /// The acknowledgements of one session. At most one position is being stored at a time.
 pub(super) struct Acknowledger {
     /// The connection of the latest successful check.
-    admin: Admin,
+    pub(super) admin: Admin,
     slot: String,
     /// The last position that this session has stored, and when. The standbys may lack one that an earlier session stored.
     stored: (Lsn, Instant),

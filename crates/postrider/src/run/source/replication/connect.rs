@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::TryFutureExt as _;
 use postrider_postgres::internal::preflight::tables::{self, Unlisted};
 use postrider_postgres::internal::source::Protocol;
+use postrider_postgres::internal::source::watch::{Next, Wait, Watch};
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, Inspection, RelayTarget, Server, SlotStream,
@@ -29,6 +29,7 @@ struct Connector {
     server: Server,
     target: RelayTarget,
     driver: Arc<Driver>,
+    watch: Watch,
     /// This process has had a session before.
     has_connected: bool,
     delivered: Option<DeliveredPosition>,
@@ -72,12 +73,32 @@ pub(super) struct Connected {
 
 impl Connector {
     async fn run(self) -> Result<Found, Error> {
-        let admin = Admin::connect(&self.server).await?;
+        let slot = self.target.slot();
+        let admin = match self.watch.begin_attempt(&self.server, slot).await? {
+            Next::Inspect(admin) => admin,
+            Next::Wait(Wait::Slot { pid, delivered }) if delivered.is_some() => {
+                return Ok(Found::Standby { pid, delivered });
+            }
+            Next::Wait(wait) => return Err(wait.into_error()),
+        };
+        let found = Box::pin(self.inspect(admin.clone())).await;
+        let wait = match &found {
+            Ok(Found::Standby { pid, delivered }) => {
+                Some(Wait::Slot { pid: *pid, delivered: delivered.clone() })
+            }
+            Ok(_) => None,
+            Err(error) => Wait::after(error),
+        };
+        self.watch.finish_attempt(&admin, slot, wait).await;
+        found
+    }
+
+    async fn inspect(&self, admin: Admin) -> Result<Found, Error> {
         let standbys = preflight::standbys(&admin).await?;
         self.prepare(admin).await.map_err(|error| standbys.explain(error))
     }
 
-    async fn prepare(self, admin: Admin) -> Result<Found, Error> {
+    async fn prepare(&self, admin: Admin) -> Result<Found, Error> {
         let target = &self.target;
         let (step, seen) = self.driver.run(&admin, target, self.delivered.as_ref()).await?;
         match step {
@@ -119,6 +140,7 @@ impl Replication {
             server: self.server.clone(),
             target: self.target.clone(),
             driver: Arc::clone(&self.driver),
+            watch: self.watch.clone(),
             has_connected: self.has_connected,
             delivered: self.delivered.clone(),
         };
@@ -166,6 +188,7 @@ impl Replication {
         self.warn_if_synchronous(&inspection);
         let (target, report_every) = (self.target.clone(), self.report_every);
         let standbys = inspection.standbys.clone();
+        let (watch, connection, slot) = (self.watch.clone(), admin.clone(), target.slot().to_owned());
         self.unlisted = Unlisted::of(&inspection, &self.listed);
         let (listed, unlisted) = (self.listed.clone(), self.unlisted.clone());
         // A backfill does not read the stream.
@@ -195,7 +218,14 @@ impl Replication {
                 inspection,
             })))
         };
-        self.state = State::Connecting(Box::pin(connect.map_err(move |error| standbys.explain(error))));
+        self.state = State::Connecting(Box::pin(async move {
+            let found: Result<Found, Error> = Box::pin(connect).await;
+            // A relay that has lost the race for the slot must inspect it before it follows its position.
+            if let Err(error @ Error::Outage(_)) = &found {
+                watch.finish_attempt(&connection, &slot, Wait::after(error)).await;
+            }
+            found.map_err(|error| standbys.explain(error))
+        }));
     }
 
     fn on_connected(&mut self, connected: Connected) -> SourceEvent {
