@@ -30,13 +30,16 @@ pub struct BenchArgs {
     /// Measure the wait after large transactions instead, once each, and the default workload with streaming on and off
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "polling", "waiting", "timers", "traces"])]
     pub busy: bool,
+    /// Measure what an idle relay and an idle pair cost the database server instead
+    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "polling", "waiting", "timers", "busy", "traces", "against"])]
+    pub idle: bool,
     /// Measure the cost of exporting a span for every event instead
     #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "polling", "waiting", "against"])]
     pub traces: bool,
     /// Events per second for the latency runs; --polling and --waiting use the last, and --against poller the first
     #[arg(long, default_value = "200,1000", value_name = "N", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: Vec<u32>,
-    /// Duration of a latency run [default: 20, or 5 with --quick]
+    /// Duration of a latency or idle run [default: 20, or 5 with --quick]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=600))]
     pub seconds: Option<u32>,
     /// Measure this relay binary, for example an earlier release

@@ -9,12 +9,14 @@ mod compare;
 mod depth;
 mod env;
 pub(crate) mod http_load;
+mod idle;
 mod pace;
 pub(crate) mod poller;
 mod poller_comparison;
 mod polling;
 pub(crate) mod publisher;
 mod quantile;
+mod server_cpu;
 mod session_cpu;
 mod steady;
 mod table;
@@ -51,6 +53,10 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
     let (events, runs) = (arguments.events(), arguments.runs);
     if arguments.busy {
         return measure_busy_database(&env, &arguments).await;
+    }
+    if arguments.idle {
+        let steady = steady_loads(&arguments).next().context("choose a duration")?;
+        return idle::measure(&env, steady.seconds, runs).await;
     }
     if arguments.traces {
         return throughput::compare_traces(&env, &Case::new(events), runs).await;

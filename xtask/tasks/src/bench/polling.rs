@@ -36,7 +36,6 @@ struct Run {
 
 /// The load on the database while there are no events, per second.
 struct Idle {
-    cpu_ms: f64,
     transactions: f64,
     wal_bytes: f64,
 }
@@ -82,7 +81,6 @@ pub(super) async fn compare(
     lines("the same with deferrable constraints", 0, |run| run.writers[1]);
     lines("insert sent → at the consumer: p50 ms", 1, |run| run.latency.p50);
     lines("insert sent → at the consumer: p99 ms", 1, |run| run.latency.p99);
-    lines("idle: database CPU ms/s", 1, |run| run.idle.cpu_ms);
     lines("idle: transactions/s", 1, |run| run.idle.transactions);
     lines("idle: WAL bytes/s", 0, |run| run.idle.wal_bytes);
     let [(_, wal), (_, polling)] = &all;
@@ -162,13 +160,11 @@ async fn idle(env: &BenchEnv, program: &Program, period: Duration) -> Result<Idl
     let mut relay = program.run()?;
     relay.wait_ready(LIMIT).await?;
     sleep(SETTLE).await;
-    let (cpu, count, wal) =
-        (SessionCpu::read(&sql, DATABASE).await?, transactions().await?, wal_position(&sql).await?);
+    let (count, wal) = (transactions().await?, wal_position(&sql).await?);
     let started = Instant::now();
     sleep(period).await;
     let seconds = started.elapsed().as_secs_f64();
     let idle = Idle {
-        cpu_ms: SessionCpu::read(&sql, DATABASE).await?.since(&cpu).as_secs_f64() * 1e3 / seconds,
         transactions: (transactions().await? - count) / seconds,
         wal_bytes: (wal_position(&sql).await? - wal) / seconds,
     };

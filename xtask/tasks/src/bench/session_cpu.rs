@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::Sql;
 
 use super::env::BenchEnv;
+use super::server_cpu;
 use super::steady::writer::APPLICATION_NAME;
 
 /// The sessions by process id. The application's writers and vacuum are not included.
@@ -24,10 +25,8 @@ impl SessionCpu {
                       where datname = $1 and backend_type in ('client backend', 'walsender') and application_name <> $2";
         let sessions =
             sql.query(query, &[&database, &APPLICATION_NAME]).await.context("list the sessions")?;
-        // `/proc/PID/stat` counts in steps of 10 ms, which is too coarse for an idle session.
         let read = |pid: i32, is_walsender| {
-            let text = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
-            let used = Duration::from_nanos(text.split(' ').next()?.parse().ok()?);
+            let used = server_cpu::of_process(pid.cast_unsigned())?;
             Some((pid, Session { is_walsender, used }))
         };
         let times: HashMap<_, _> = sessions.iter().filter_map(|row| read(row.get(0), row.get(1))).collect();
