@@ -204,3 +204,39 @@ async fn progress_is_plain_lines_in_a_pipe() -> Result<()> {
     ensure!(!output.stderr.contains('\u{1b}') && !output.stdout.contains(" left"), "{output}");
     Ok(())
 }
+
+mod extended {
+    use testenv::postgres::{SUPERUSER, SUPERUSER_PASSWORD};
+    use testenv::writer::Backlog;
+    use testenv::{Pooler, Source};
+
+    use super::*;
+    use crate::support::BINARY;
+
+    const CTRL_Q: u8 = 0x11;
+    const CTRL_S: u8 = 0x13;
+
+    #[tokio::test]
+    async fn a_pooled_replay_survives_a_stopped_terminal() -> Result<()> {
+        let scope = Scope::shared("stopped terminal").await?;
+        let env =
+            TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, Source::Polling).await?).await?;
+        env.write_backlog(&Backlog { transactions: 1, events: 600, ..Backlog::default() }).await?;
+        let timeout = "idle_in_transaction_session_timeout = '5s'";
+        env.execute(&format!("alter role {SUPERUSER} in database {} set {timeout}", env.name())).await?;
+        let pooler =
+            Pooler::start(env.scope.addresses().postgres_port, SUPERUSER, SUPERUSER_PASSWORD, "").await?;
+        let program =
+            env.admin.clone().set("postgres.url", env.scope.on_postgres_port(pooler.port()).admin_url());
+        let mut terminal = Terminal::start(&program, "replay --all --no-wait")?;
+        terminal.press(CTRL_S)?;
+        let old = "select from pg_stat_activity where datname = current_database() and xact_start < now() - interval '7 s'";
+        eventually("the transaction to outlast its timeout", LIMIT, async || {
+            Ok(env.sql.query(old, &[]).await?.pop())
+        })
+        .await?;
+        terminal.press(CTRL_Q)?;
+        assert_eq!(terminal.wait_exit().await?.code(), Some(0), "{}", terminal.text());
+        terminal.wait("the result", |screen| screen.contents().contains("send 600 events again")).await
+    }
+}

@@ -9,3 +9,4 @@ mod pooler;
 mod session_settings;
 mod standby;
 mod tls;
+mod waiting;

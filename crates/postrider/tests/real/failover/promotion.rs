@@ -110,6 +110,44 @@ mod extended {
     use crate::recovery::scheduled::Reminders;
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_standby_relay_leaves_an_unfenced_primary() -> Result<()> {
+        let mut cluster = with_copied_slot("left_behind").await?;
+        // The active relay knows only the first host, and keeps its slot there.
+        let _active = cluster.env.start_relay().await?;
+        let mut standby = cluster.program().run()?;
+        standby.wait_reason("standby", LIMIT).await?;
+        cluster.wait_replayed(1).await?;
+        cluster.promote(1).await?;
+        cluster.deliver(&standby).await?;
+        cluster.verify(0.into()).await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_standby_relay_follows_a_promotion_with_what_it_has_seen_delivered() -> Result<()> {
+        let mut cluster = with_copied_slot("watching").await?;
+        let active = cluster.env.start_relay().await?;
+        let mut standby = cluster.program().run()?;
+        standby.wait_reason("standby", LIMIT).await?;
+        let copy = cluster.deliver(&active).await?;
+        for _ in 0..2 {
+            let now = cluster.env.text("select now()::text").await?;
+            let has_asked = format!(
+                "select count(*) > 0 from pg_stat_activity
+                 where usename = 'postrider_relay' and query like '%is_in_place%' and query_start > '{now}'"
+            );
+            cluster.wait_until(0, &has_asked).await?;
+        }
+        // Without a stored position, only the standby can verify the copy.
+        active.signal(nix::sys::signal::Signal::SIGSTOP)?;
+        cluster.execute("delete from postrider.acknowledgement").await?;
+        cluster.advance_copy(1, copy).await?;
+        cluster.fail_over(1, Stop::Immediate).await?;
+        standby.wait_log("its slot skips no event", LIMIT).await?;
+        cluster.deliver(&standby).await?;
+        cluster.verify(copy).await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn scheduled_events_and_cancellations_survive_a_promotion() -> Result<()> {
         let mut cluster = with_copied_slot("scheduled").await?;
         let mut relay = cluster.start_relay().await?;
