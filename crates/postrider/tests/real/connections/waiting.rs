@@ -200,12 +200,28 @@ mod extended {
         let site = Site::start(Source::Wal, 4).await?;
         let (active, broker) = site.start_active().await?;
         let delay = Delay::start(site.env.scope.addresses().rabbitmq_port, Duration::from_millis(350))?;
-        let program = site.env.program.clone().set("rabbitmq.url", delay.through(&site.env.scope.amqp_url()));
+        let database = Delay::start(site.server.port(), Duration::from_millis(200))?;
+        let program =
+            site.observed(database.port()).set("rabbitmq.url", delay.through(&site.env.scope.amqp_url()));
         let mut standby = start_waiting(&program, "standby").await?;
         broker.refuse().await?;
         broker.cut().await?;
         active.wait_log("handing over", LIMIT).await?;
         site.expect_active(&mut standby).await
+    }
+
+    /// A Unix socket has no TCP options, so the server shows them as it does on a platform that lacks them.
+    #[tokio::test]
+    async fn only_the_first_login_tries_a_setting_that_the_server_lacks() -> Result<()> {
+        let mut site = Site::start(Source::Wal, 4).await?;
+        site.env.execute(&format!("alter database {} set log_statement = 'all'", site.env.name())).await?;
+        let url = site.server.socket(site.env.name());
+        site.env.set("postgres.url", &url);
+        site.env.expect_delivery().await?;
+        let log = site.server.log();
+        assert!(log.matches("set wal_sender_timeout").count() > 1, "the relay logs in several times");
+        assert_eq!(log.matches("set tcp_user_timeout").count(), 1);
+        Ok(())
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Whatever was tried beside a poller, a takeover sends exactly its unfinished rows, or refuses with steps that work.
+//! Whatever was tried beside a poller, replacing it sends exactly its unfinished rows, or refuses with steps that work.
 
 use anyhow::{Result, ensure};
 use testenv::{Scope, Source, eventually};
@@ -38,7 +38,7 @@ pub(super) async fn received(env: &TestEnv) -> Result<String> {
     Ok(ids.join(" "))
 }
 
-/// Checks that the takeover is refused with `phrase`, and applies the printed steps.
+/// Checks that the replacement is refused with `phrase`, and applies the printed steps.
 async fn start_over(env: &TestEnv, phrase: &str) -> Result<()> {
     let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
     ensure!(refusal.contains(phrase), "{refusal}");
@@ -106,7 +106,7 @@ async fn older_rows_are_marked_only_after_they_are_sent_or_given_up() -> Result<
 
 #[tokio::test]
 async fn a_row_that_was_left_out_is_not_marked_when_it_is_selected_later() -> Result<()> {
-    // The first row fails, or does not match the filter, during the takeover.
+    // The first row fails, or does not match the filter, during the replacement.
     for (row, change, setting) in [
         ("status = 9", "update events set status = 0 where id = 1", ("outbox.only", "live=true")),
         ("status = 9", "", ("outbox.unpublished_values", "0,1,9")),
