@@ -20,6 +20,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::cloud;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
+use crate::source::watch::Room;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 use crate::{operator, preflight, source};
@@ -166,7 +167,7 @@ fn no_replication(failed: &str) -> Finding {
 
 /// Checks that a standby relay could use PostgreSQL if it became the active one. A relay first uses some privileges and the
 /// replication login when it has the slot or the lease.
-pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<Room, Error> {
     let facts = server_facts(admin, target, &[]).await?;
     if let Some(finding) =
         facts.check_privileges().into_iter().find(|found| found.severity == Severity::Error)
@@ -182,14 +183,17 @@ pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<(), E
                 .fixes(privileges::polling_grants(&role))
                 .into());
         }
-        return Ok(());
+        return Ok(Room::Enough);
     }
-    let Err(error) = try_replication(admin).await else { return Ok(()) };
+    let Err(error) = try_replication(admin).await else { return Ok(Room::Enough) };
     // The active relay may be using the last walsender, which it frees when it stops.
-    if matches!(&error, WireError::Server { code, .. } if code == "53300") {
+    if let WireError::Server { code, message } = &error
+        && code == "53300"
+    {
         let may = "select from pg_roles where rolname = session_user and (rolreplication or rolsuper)";
         if facts.provider.is_some() || admin.exists(CONNECT, Operation::Relay, may, &[]).await? {
-            return Ok(());
+            // The setting's name is not translated.
+            return Ok(if message.contains("max_wal_senders") { Room::Enough } else { Room::AtLimit });
         }
     }
     let fix = cloud::replicate(facts.provider, &quoted(&server.user));

@@ -78,7 +78,7 @@ async fn connection_for_signals(admin: &Admin) -> Result<Admin, Error> {
 /// A signal that is being given. Dropping it also ends it.
 struct Signal<'a> {
     admin: &'a Admin,
-    /// The statements that release the lock, until they are sent.
+    /// The statements that release the lock, until they have succeeded.
     release: Option<String>,
 }
 
@@ -100,8 +100,9 @@ impl<'a> Signal<'a> {
     }
 
     async fn end(mut self) -> Result<(), Error> {
-        let release = self.release.take().unwrap_or_default();
-        self.admin.batch(WHAT, Operation::Relay, &release).await
+        self.admin.batch(WHAT, Operation::Relay, self.release.as_deref().unwrap_or_default()).await?;
+        self.release = None;
+        Ok(())
     }
 }
 

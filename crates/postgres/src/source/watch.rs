@@ -2,8 +2,8 @@
 //!
 //! A login and an inspection cost far more than a small query on an open connection. After an attempt
 //! that ends in a [`Wait`], the [`Watch`] therefore keeps the connection, and only asks whether the cause is still there.
-//! Nothing but a prompt "yes" prolongs the wait. Any other answer, an error or silence leads to a full attempt on a new
-//! connection, so the question decides nothing about the slot.
+//! Nothing but a prompt "yes" prolongs the wait. Any other answer, an error or silence leads to a full attempt, so
+//! the question decides nothing about the slot.
 
 mod connection;
 mod wait;
@@ -44,6 +44,15 @@ struct Waiting {
     connection: Arc<SharedConnection>,
 }
 
+/// Whether a connection limit has refused one of the logins of a probe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Room {
+    /// It has not.
+    Enough,
+    /// It has, so it would also refuse the connections that the active relay opens briefly.
+    AtLimit,
+}
+
 /// How an attempt continues.
 pub enum Next {
     /// Nothing has changed.
@@ -68,7 +77,9 @@ impl Watch {
     /// Notes the result of a full attempt. The connection is kept only if the question confirms `wait`.
     pub async fn finish_attempt(&self, admin: &Admin, slot: &str, wait: Option<Wait>) {
         let wait = match wait {
-            Some(wait) if !admin.may_hold_locks() => self.confirm(admin, slot, wait).await,
+            Some(mut wait) if !admin.may_hold_locks() => {
+                (self.ask(admin, slot, &mut wait).await == Some(true)).then_some(wait)
+            }
             _ => None,
         };
         let mut state = self.state();
@@ -88,57 +99,57 @@ impl Watch {
         }
     }
 
-    /// Logs in anew. A standby must do that periodically, because it shows what an open connection cannot: whether the login
-    /// still works, where the address leads, and whether a connection is left for the active relay.
-    pub async fn log_in(&self, server: &Server) -> Result<Admin, Error> {
-        let Some(Waiting { connection, .. }) = self.waiting() else { return Admin::connect(server).await };
+    /// Logs in anew and runs `check`, which may open a walsender. A standby must do that periodically, because it shows what
+    /// an open connection cannot: whether the login still works, where the address leads, and whether room is left for the
+    /// active relay.
+    pub async fn probe<F>(&self, server: &Server, check: impl FnOnce(Admin) -> F) -> Result<(), Error>
+    where
+        F: Future<Output = Result<Room, Error>>,
+    {
+        let Some(Waiting { connection, .. }) = self.waiting() else {
+            return check(Admin::connect(server).await?).await.map(drop);
+        };
         let shared = connection.get().await?;
-        let login = Admin::connect(server).await;
-        let mut state = self.state();
-        match login {
-            Ok(admin) => {
-                state.is_at_limit = false;
-                connection.keep(Some(&shared));
-                if admin.0.primary != shared.0.primary {
-                    state.waiting = None;
-                }
-                Ok(admin)
-            }
-            Err(error) if error.is_too_many_connections() => {
-                if !std::mem::replace(&mut state.is_at_limit, true) {
-                    warn!(
-                        "this standby logs in for every check, to leave the last connection to the active relay; raise the \
-                         connection limit: failed to {error}"
-                    );
-                }
-                connection.keep(None);
-                Ok(shared)
-            }
-            Err(error) => Err(error),
+        let (admin, room) = match Admin::connect(server).await {
+            Err(error) if error.is_too_many_connections() => (shared.clone(), Room::AtLimit),
+            login => (login?, Room::Enough),
+        };
+        if admin.0.primary != shared.0.primary {
+            connection.supersede();
         }
+        let checked = check(admin).await;
+        let is_at_limit = room == Room::AtLimit || matches!(checked, Ok(Room::AtLimit));
+        connection.keep((!is_at_limit).then_some(&shared));
+        if !std::mem::replace(&mut self.state().is_at_limit, is_at_limit) && is_at_limit {
+            warn!(
+                "PostgreSQL has too few spare connections, so this standby logs in for every check; raise the connection limit"
+            );
+        }
+        checked.map(drop)
     }
 
     /// Returns `None` if the attempt needs a new connection.
     async fn continue_waiting(&self, slot: &str) -> Option<Next> {
-        let Waiting { wait, inspected_at, connection } = self.waiting()?;
+        let Waiting { mut wait, inspected_at, connection } = self.waiting()?;
         let is_due = inspected_at.elapsed() >= INSPECT_EVERY;
         // During an outage, nothing else logs in to see where the address leads.
         if connection.is_superseded() || (is_due && wait.is_outage()) {
             return None;
         }
         let admin = connection.get().await.ok()?;
-        let wait = self.confirm(&admin, slot, wait).await?;
-        Some(if is_due { Next::Inspect(admin) } else { Next::Wait(wait) })
+        if self.ask(&admin, slot, &mut wait).await? {
+            return Some(if is_due { Next::Inspect(admin) } else { Next::Wait(wait) });
+        }
+        // The other relay may have left because of a promotion, which a login finds. Polling on a single host compares no
+        // timelines, and saves that time.
+        (matches!(wait, Wait::Lease { .. }) && !admin.has_other_hosts()).then_some(Next::Inspect(admin))
     }
 
-    async fn confirm(&self, admin: &Admin, slot: &str, mut wait: Wait) -> Option<Wait> {
+    /// Returns whether the wait continues, or `None` after an error or silence.
+    async fn ask(&self, admin: &Admin, slot: &str, wait: &mut Wait) -> Option<bool> {
         let limit = ANSWER_TIMEOUT.max(self.state().login_time);
-        let answer = timeout(limit, Box::pin(wait.persists(admin, slot))).await;
-        if matches!(answer, Ok(Ok(true))) {
-            return Some(wait);
-        }
-        debug!(?answer, "the wait for the slot or the lease may be over");
-        None
+        let answer = timeout(limit, Box::pin(wait.persists(admin, slot))).await.ok()?;
+        answer.inspect_err(|error| debug!("failed to {error}")).ok()
     }
 
     fn waiting(&self) -> Option<Waiting> {

@@ -22,8 +22,11 @@ impl SharedConnection {
     pub(super) fn new(admin: &Admin) -> Self {
         let mut promotion = JoinSet::new();
         promotion.spawn(admin.wait_until_superseded());
+        // A session can begin on this connection, and must then know the other hosts.
+        let mut server = admin.0.server.clone();
+        server.timelines.pinned.clone_from(&admin.0.primary);
         Self {
-            server: admin.pinned_server(),
+            server,
             open: Arc::downgrade(&admin.0).into(),
             kept: Mutex::default(),
             promotion: promotion.into(),
@@ -43,6 +46,11 @@ impl SharedConnection {
     /// Keeps a result of [`Self::get`] open, or stops doing so.
     pub(super) fn keep(&self, admin: Option<&Admin>) {
         *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = admin.cloned();
+    }
+
+    /// Notes that a new login has reached another primary.
+    pub(super) fn supersede(&self) {
+        *self.promotion.lock().unwrap_or_else(PoisonError::into_inner) = JoinSet::new();
     }
 
     pub(super) fn is_superseded(&self) -> bool {

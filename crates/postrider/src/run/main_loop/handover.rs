@@ -30,6 +30,8 @@ const FAILURE_VALID_FOR: Duration = Duration::from_secs(6);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// How long a relay leaves the slot to its successor before it competes again.
 const SUCCESSOR_TIME: Duration = Duration::from_secs(10);
+/// The same for as long as the relay cannot publish. A distant successor needs dozens of round trips to take the slot.
+const SUCCESSOR_TIME_MAX: Duration = Duration::from_secs(40);
 /// The pause between the attempts of a standby that cannot publish. The others try several times per second.
 const DEFERRING_PAUSE: Duration = Duration::from_secs(3);
 
@@ -38,6 +40,7 @@ pub(super) struct Handover {
     search: Search,
     failures: Failures,
     running: Option<BoxFuture<'static, Option<String>>>,
+    handed_over_at: Option<Instant>,
 }
 
 /// The first and the latest time at which the relay has waited in vain since the broker last answered a whole window.
@@ -53,6 +56,7 @@ struct Search {
 impl<S: EventSource> MainLoop<S> {
     /// Starts or stops the search for a successor.
     pub(super) fn update_handover(&mut self, now: Instant, snapshot: &Snapshot) {
+        self.extend_successor_time(now);
         // An alarm blocks every relay.
         let is_blocked = matches!(self.broker, Some(State::Blocked { .. }));
         if !S::HANDS_OVER || !self.session.is_open() || snapshot.draining || is_blocked {
@@ -61,7 +65,7 @@ impl<S: EventSource> MainLoop<S> {
         if !self.has_broker() || snapshot.windows > 0 {
             self.handover.failures.record(now);
         }
-        let Handover { search, failures, running } = &mut self.handover;
+        let Handover { search, failures, running, .. } = &mut self.handover;
         if !failures.persist(now) {
             *running = None;
         } else if running.is_none()
@@ -74,8 +78,21 @@ impl<S: EventSource> MainLoop<S> {
     pub(super) fn hand_over(&mut self, why: &str) {
         warn!("handing over to a standby that can use RabbitMQ, because this relay {why}");
         self.standby_probe.on_handover(why);
+        self.handover.handed_over_at = Some(Instant::now());
         let cause = self.source.stand_by(SUCCESSOR_TIME);
         self.on_disconnected(cause);
+    }
+
+    /// Keeps a relay that still cannot publish from taking the slot back before a slow successor has it.
+    fn extend_successor_time(&mut self, now: Instant) {
+        let Some(at) = self.handover.handed_over_at else { return };
+        let extended = now - at + DEFERRING_PAUSE;
+        if (SUCCESSOR_TIME..SUCCESSOR_TIME_MAX).contains(&extended)
+            && self.is_standby()
+            && self.standby_probe.has_handed_over()
+        {
+            self.source.stand_by(DEFERRING_PAUSE);
+        }
     }
 
     /// Delays the next attempt of a standby that cannot publish, so that another one usually gets a free slot first.
@@ -91,7 +108,7 @@ impl<S: EventSource> MainLoop<S> {
 impl Handover {
     pub(super) fn new(config: &Config) -> Result<Self, ConfigError> {
         let search = Search { slot: config.postgres.slot.clone(), probe: BrokerProbe::new(config)? };
-        Ok(Self { search, failures: Failures::default(), running: None })
+        Ok(Self { search, failures: Failures::default(), running: None, handed_over_at: None })
     }
 
     /// Notes how a window has ended. A rejection by a full queue is an answer too.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::doctor::check_takeover;
 use postrider_postgres::internal::source::handover::{is_requested, offer};
-use postrider_postgres::internal::source::watch::Watch;
+use postrider_postgres::internal::source::watch::{Room, Watch};
 use postrider_postgres::{Error, RelayTarget, Server};
 use postrider_rabbitmq::State;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(10);
 /// The pause after a failed probe. While PostgreSQL is the obstacle, it doubles up to [`REPEAT_AFTER`].
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// How often a standby looks for a request to take over. It is shorter than a request.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Why a standby is not ready, with an explanation.
 type Obstacle = (NotReady, String);
@@ -167,13 +167,13 @@ impl Probe {
         Box::pin(self.check_postgres()).await
     }
 
-    /// A standby that cannot publish needs no check of PostgreSQL, but it still needs [`Watch::log_in`].
+    /// A standby that cannot publish needs no check of PostgreSQL, but it still needs [`Watch::probe`].
     async fn log_in_if_due(&self, due: &mut Instant) {
         if Instant::now() < *due {
             return;
         }
         *due = Instant::now() + REPEAT_AFTER;
-        if let Err(error) = Box::pin(self.source.log_in(&self.server)).await {
+        if let Err(error) = Box::pin(self.source.probe(&self.server, |_| async { Ok(Room::Enough) })).await {
             debug!("this standby could not log in: {error}");
         }
     }
@@ -218,7 +218,7 @@ impl Probe {
     }
 
     async fn check_postgres(&self) -> Result<(), Obstacle> {
-        let check = async { check_takeover(&self.source.log_in(&self.server).await?, &self.target).await };
-        check.await.map_err(|error| (NotReady::Postgres, error.to_string()))
+        let check = |admin| async move { check_takeover(&admin, &self.target).await };
+        self.source.probe(&self.server, check).await.map_err(|error| (NotReady::Postgres, error.to_string()))
     }
 }

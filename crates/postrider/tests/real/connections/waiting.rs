@@ -40,7 +40,7 @@ impl Site {
         self.env.program.clone().set("postgres.url", url + "?application_name=observed")
     }
 
-    /// Checks that the observed relay logs in only `per_probe` times in ten seconds. Two more logins are allowed, because a
+    /// Checks that the observed relay logs in only `per_probe` times in ten seconds. Two more probes are allowed, because a
     /// busy machine can make a connection look dead.
     async fn expect_few_logins(&self, per_probe: usize) -> Result<()> {
         let logins = || self.server.log().matches("application_name=observed").count();
@@ -49,7 +49,7 @@ impl Site {
         observe_for(Duration::from_secs(12)).await;
         let (count, seconds) = (logins() - before, usize::try_from(started.elapsed().as_secs())?);
         ensure!(
-            count <= per_probe * (seconds / 10 + 1) + 2,
+            count <= per_probe * (seconds / 10 + 3),
             "{count} logins in {seconds} s:\n{}",
             self.server.log()
         );
@@ -130,7 +130,7 @@ mod extended {
         let neighbour = TestEnv::on_server(&site.server, "neighbour").await?;
         let mut other = neighbour.start_relay().await?;
         let mut relay = start_waiting(&site.observed(site.server.port()), "postgres").await?;
-        site.expect_few_logins(1).await?;
+        site.expect_few_logins(2).await?;
         other.expect_drain().await?;
         site.expect_active(&mut relay).await
     }
@@ -200,14 +200,16 @@ mod extended {
         let site = Site::start(Source::Wal, 4).await?;
         let (active, broker) = site.start_active().await?;
         let delay = Delay::start(site.env.scope.addresses().rabbitmq_port, Duration::from_millis(350))?;
-        let database = Delay::start(site.server.port(), Duration::from_millis(200))?;
+        let database = Delay::start(site.server.port(), Duration::from_millis(350))?;
         let program =
             site.observed(database.port()).set("rabbitmq.url", delay.through(&site.env.scope.amqp_url()));
         let mut standby = start_waiting(&program, "standby").await?;
         broker.refuse().await?;
         broker.cut().await?;
         active.wait_log("handing over", LIMIT).await?;
-        site.expect_active(&mut standby).await
+        site.expect_active(&mut standby).await?;
+        assert_eq!(active.count_lines("handing over"), 1, "{}", active.log_text());
+        Ok(())
     }
 
     /// A Unix socket has no TCP options, so the server shows them as it does on a platform that lacks them.
