@@ -88,6 +88,8 @@ const WEEKLY: &[&str] = &[
     "postrider/faults hosts::healthy::",
     "postrider/faults hosts::locks::",
     "postrider/faults hosts::takeover::extended::every_",
+    // This test spends a minute on round trips. CI hands over to a nearby standby.
+    "postrider/real connections::waiting::extended::a_distant_standby",
     // This test takes the majority away from a RabbitMQ cluster. CI runs relays against a cluster that loses one node.
     "postrider/faults rabbitmq::quorum_loss::",
     // This test downloads the servers as a user without root access does. CI runs that user's demo on the installed servers.
