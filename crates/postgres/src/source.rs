@@ -20,8 +20,9 @@ pub use backfill::{
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;
+pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
-pub use wal::receiver::is_walsender_busy;
-pub use wal::streamed::Protocol;
 pub(crate) use wal::unsendable::check_not_blocked;
 pub use wal::unsendable::{end_of_undecodable_wal, lock_slot, unlock_slot, unsendable_lock};
+pub use wal::walsender::Protocol;
+pub use wal::watchdog::is_walsender_busy;

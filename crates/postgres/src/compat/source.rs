@@ -5,7 +5,7 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 
 use crate::preflight::source_kind::OTHER_SOURCE;
-use crate::source::wal::streamed::Protocol;
+use crate::source::wal::walsender::Protocol;
 use crate::{Admin, Error, FatalProblem, RelayTarget, SlotStream};
 
 impl SlotStream {
@@ -24,7 +24,7 @@ impl SlotStream {
 
     /// The acknowledgement that was last written to the server; 0/0 before the first.
     pub fn last_acknowledged(&self) -> Lsn {
-        self.receiver.reported()
+        self.receiver.status().reported()
     }
 }
 

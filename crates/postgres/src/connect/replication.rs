@@ -66,7 +66,7 @@ impl ReplicationConnection {
     }
 
     /// Runs `START_REPLICATION`, and returns the socket once the server has begun to stream.
-    pub(crate) async fn start_streaming(mut self, command: &str) -> Result<Socket, WireError> {
+    pub(crate) async fn start_replication(mut self, command: &str) -> Result<Socket, WireError> {
         write_query(&mut self.socket, command).await?;
         while !self.reader.read(&mut self.socket).await?.is_copy_both_response() {}
         Ok(self.socket)

@@ -103,7 +103,7 @@ async fn checkpoint(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
 async fn prepare_stream(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     preflight::check(admin, target, None).await?;
     source::timeline_history(admin, target).await?;
-    match acknowledged::start(admin, target.slot()).await {
+    match acknowledged::start_storing_positions(admin, target.slot()).await {
         // The slot is in use, and its relay has done this.
         Err(Error::Standby { .. }) => Ok(()),
         result => result.map(drop),

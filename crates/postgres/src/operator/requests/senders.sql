@@ -1,5 +1,5 @@
 -- Lists the requests of the transaction that began at $1 that have stopped an event which a relay may have loaded, if that
--- relay's session is still active. A session that has replaced its walsender holds the advisory lock of source/wal/switch.rs.
+-- relay's session is still active. A session that has replaced its walsender holds the advisory lock of replace_walsender.rs.
 -- Schema: 9 and later
 select r.slot, c.id, c.argument ? 'applied' as is_applied, r.decisions_seen::text as seen
 from postrider.command c join postrider.relay r on r.slot = c.argument ->> 'slot'

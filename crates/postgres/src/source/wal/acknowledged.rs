@@ -2,7 +2,7 @@
 //!
 //! - A slot that is beyond the stored position was moved by another client, even if the relay was killed.
 //!
-//! - After a restart or a promotion the slot can be behind the stored position, and streaming resumes there. That is safe
+//! - After a restart or a promotion the slot can be behind the stored position, and reading resumes there. That is safe
 //!   because the position is written after the WAL that it refers to, and after the quarantine rows and gaps of those
 //!   events. A standby, a backup or a restored server that has the position has all of that too.
 //!
@@ -36,8 +36,8 @@ const STANDBY_TIMEOUT: &str = "3s";
 const NEXT_XID: &str = "pg_snapshot_xmax(pg_current_snapshot())::text::bigint as next_xid";
 
 /// Returns the position below which every event is delivered, and stores it if necessary. If the slot is behind it, the
-/// synchronous standbys have it. Call this before streaming, once the recovery loop has accepted the slot.
-pub(crate) async fn start(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
+/// synchronous standbys have it. Call this before reading, once the recovery loop has accepted the slot.
+pub async fn start_storing_positions(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
     let statement = store_statement(admin).await?;
     if statement == LOCK_ROW {
         return Ok(Lsn(0));
@@ -62,7 +62,7 @@ pub(crate) async fn start(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
     let delivered = lsn("stored").max(lsn("slot")).unwrap_or_default();
     // A rehearsal cannot commit.
     if lsn("slot") < Some(delivered) && !admin.0.client.is_in_transaction() {
-        store(admin, slot, None, delivered).await?;
+        store_position(admin, slot, None, delivered).await?;
     } else if lsn("bound") != Some(delivered) {
         let parameters = [Some(slot), Some(&*delivered.to_string()), None].map(|value| value.map(literal));
         let statements =
@@ -77,7 +77,7 @@ pub(crate) async fn start(admin: &Admin, slot: &str) -> Result<Lsn, Error> {
 ///
 /// If no other WAL was written after `position`, this returns what [`next_xid`] will return until another transaction
 /// ends.
-pub(super) async fn store(
+pub async fn store_position(
     admin: &Admin,
     slot: &str,
     walsender: Option<i32>,
@@ -108,9 +108,9 @@ pub(super) async fn store(
     Ok(number(&after, "next_xid").filter(|next| expected == Some(next - 1)))
 }
 
-/// Like [`store`], but without its result. If the server has no synchronous standby, nothing has to limit the commit's
+/// Like [`store_position`], but without its result. If the server has no synchronous standby, nothing has to limit the commit's
 /// duration. One prepared statement is then enough, which takes a fraction of the CPU time.
-pub(super) async fn store_cheaply(
+pub async fn store_busy_position(
     admin: &Admin,
     slot: &str,
     walsender: i32,
@@ -123,11 +123,11 @@ pub(super) async fn store_cheaply(
             return Ok(());
         }
     }
-    store(admin, slot, Some(walsender), position).await.map(drop)
+    store_position(admin, slot, Some(walsender), position).await.map(drop)
 }
 
 /// The id after that of the latest transaction that has ended.
-pub(super) async fn next_xid(admin: &Admin) -> Result<i64, Error> {
+pub async fn next_xid(admin: &Admin) -> Result<i64, Error> {
     Ok(admin.query(WHAT, Operation::Relay, &format!("select {NEXT_XID}"), &[]).await?[0].get("next_xid"))
 }
 

@@ -12,29 +12,8 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::connect::wire::WireError;
 use crate::preflight::coverage::Coverage;
+use crate::source::wal::walsender::Protocol;
 use crate::sql::target::RelayTarget;
-
-/// How the server sends a transaction that exceeds `logical_decoding_work_mem`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// Protocol 1. The server writes the transaction to disk, and reads it back at its commit.
-    AtCommit,
-    /// Protocol 2. The server sends the transaction while it is open.
-    Streaming {
-        /// The memory in which the relay holds the events of open transactions.
-        bytes_max: usize,
-    },
-}
-
-impl Protocol {
-    /// The options for `START_REPLICATION`.
-    pub(super) fn options(self) -> &'static str {
-        match self {
-            Self::AtCommit => "proto_version '1'",
-            Self::Streaming { .. } => "proto_version '2', streaming 'on'",
-        }
-    }
-}
 
 /// Why the stream cannot continue with [`Protocol::Streaming`].
 #[derive(Clone, Debug)]

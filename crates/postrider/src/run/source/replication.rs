@@ -133,8 +133,8 @@ enum Wakeup {
 
 /// Waits for the next frame, or for the walsender that is replacing the current one. Cancel safe.
 async fn wait_for_stream(stream: &mut SlotStream) -> Result<Wakeup, Error> {
-    if stream.is_switching() {
-        return match stream.switched().await {
+    if stream.is_replacing() {
+        return match stream.replaced().await {
             Err(error) if stream.can_continue() => Ok(Wakeup::NotSwitched(error)),
             result => result.map(Wakeup::Switched),
         };
@@ -157,8 +157,8 @@ impl State {
             Self::Connecting(attempt) => attempt.await.map(Wakeup::Attempted),
             Self::Streaming(streaming) => loop {
                 let Streaming { stream, acks } = &mut **streaming;
-                let is_switching = stream.is_switching();
-                if !is_switching {
+                let is_replacing = stream.is_replacing();
+                if !is_replacing {
                     acks.proceed(stream);
                 }
                 tokio::select! {
@@ -166,7 +166,7 @@ impl State {
                     stored = acks.stored() => if let Some(watermark) = stored {
                         stream.report(watermark);
                     },
-                    wakeup = wait_for_stream(stream), if is_switching || (accepting && !backfilling) => break wakeup,
+                    wakeup = wait_for_stream(stream), if is_replacing || (accepting && !backfilling) => break wakeup,
                 }
             },
             Self::Finishing(finishing) => {
@@ -404,7 +404,7 @@ impl EventSource for Replication {
     /// into the same problem.
     fn on_fenced(&mut self, error: Error) {
         self.state = match std::mem::replace(&mut self.state, State::Failed) {
-            State::Streaming(mut streaming) if !streaming.stream.is_switching() => {
+            State::Streaming(mut streaming) if !streaming.stream.is_replacing() => {
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
                     let stream = &mut streaming.stream;
@@ -476,7 +476,7 @@ impl EventSource for Replication {
         match self.state {
             State::Streaming(streaming) => {
                 let (Streaming { mut stream, acks }, started) = (*streaming, Instant::now());
-                if stream.is_switching() {
+                if stream.is_replacing() {
                     timeout(limit / 2, wait_for_stream(&mut stream)).await.ok()?.ok()?;
                 }
                 let last = OptionFuture::from(last.map(|last| acks.finish(&stream, last, limit / 2))).await;

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use postrider_postgres::internal::source;
 use postrider_postgres::{Admin, Error, SlotStream};
 use postrider_relay::{Lsn, Watermark};
 use tokio::time::{sleep, timeout};
@@ -17,7 +18,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 const IDLE_LAG_BYTES: u64 = 64 * 1024;
 
 enum Stored {
-    /// With the result of [`SlotStream::store_position`].
+    /// With the result of [`source::store_position`].
     Yes(Option<i64>),
     /// No other transaction has ended since the previous store.
     NotNeeded,
@@ -153,12 +154,12 @@ async fn store(
 ) -> Result<Stored, Error> {
     let stored = match urgency {
         Urgency::Active => {
-            SlotStream::store_busy_position(&admin, &slot, walsender, position).await.map(|()| None)
+            source::store_busy_position(&admin, &slot, walsender, position).await.map(|()| None)
         }
-        Urgency::Idle { unless_xid: Some(xid) } if xid == SlotStream::next_xid(&admin).await? => {
+        Urgency::Idle { unless_xid: Some(xid) } if xid == source::next_xid(&admin).await? => {
             return Ok(Stored::NotNeeded);
         }
-        Urgency::Idle { .. } => SlotStream::store_position(&admin, &slot, walsender, position).await,
+        Urgency::Idle { .. } => source::store_position(&admin, &slot, Some(walsender), position).await,
     };
     if stored.is_err() {
         sleep(FAILURE_PAUSE).await;

@@ -32,7 +32,7 @@ impl Replication {
     pub(super) fn start_check(&mut self, id: CheckId) {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.state {
-            State::Streaming(streaming) if !streaming.stream.is_switching() => {
+            State::Streaming(streaming) if !streaming.stream.is_replacing() => {
                 (Some(streaming.stream.walsender_pid()), None)
             }
             State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),

@@ -197,7 +197,7 @@ impl Replication {
         let connect = async move {
             let history = source::timeline_history(&admin, &target).await?;
             preflight::repair_earlier_restore(&admin, target.slot()).await?;
-            let delivered = SlotStream::start_storing_positions(&admin, target.slot()).await?;
+            let delivered = source::start_storing_positions(&admin, target.slot()).await?;
             // A backfill leaves the slot where it is.
             let start = if sends_backfill { Lsn(0) } else { delivered };
             let source_identity = preflight::source_identity(&admin, Source::Wal).await?;

@@ -19,7 +19,7 @@ impl Replication {
                 info!(
                     "streaming of large transactions is paused, and the server reads the WAL again: {cause}"
                 );
-                streaming.stream.switch(self.protocol.current(), self.admin.as_ref());
+                streaming.stream.replace_walsender(self.protocol.current(), self.admin.as_ref());
                 // The check would find that the old walsender has left the slot.
                 self.running_check = None;
                 None
@@ -38,7 +38,7 @@ impl Replication {
                 .on_checked(Instant::now(), Positions { restart, read, wal_end: inspection.wal_lsn })
         {
             info!("resuming the streaming of large transactions");
-            streaming.stream.switch(self.protocol.current(), self.admin.as_ref());
+            streaming.stream.replace_walsender(self.protocol.current(), self.admin.as_ref());
         }
     }
 

@@ -1,0 +1,53 @@
+//! Compares a running session with the result of each periodic check.
+
+use std::time::Duration;
+
+use super::{SlotStream, TABLES_CHANGED};
+use crate::error::Error;
+use crate::preflight::inspect::Inspection;
+
+impl SlotStream {
+    /// Returns an error if [`Self::followed_tables`] is out of date. The session must then end without
+    /// acknowledging, so that the next one reads the same WAL with the right tables.
+    pub fn tables_changed(&self, inspection: &Inspection) -> Option<Error> {
+        let current = inspection.coverage.as_ref()?;
+        let same = self.session.coverage.as_ref().is_some_and(|initial| initial.has_same_tables(current));
+        (!same).then(|| Error::Outage(TABLES_CHANGED.to_owned()))
+    }
+
+    /// How long the caller has waited for frames without receiving any.
+    pub fn silence(&self) -> Duration {
+        self.watchdog.so_far()
+    }
+
+    /// Returns an error if the walsender has sent data and nothing has arrived for `wal_sender_timeout`. Call
+    /// it after each [`crate::Admin::check`].
+    ///
+    /// Silence alone proves nothing, because a server that receives regular status updates sends no
+    /// keepalives. The check needs `pg_read_all_stats`. Without it, [`crate::Admin::check`] notices once the server
+    /// ends the session.
+    pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
+        let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
+        let arrived = self.receiver.arrived();
+        (sent > arrived && self.watchdog.is_too_long()).then(|| {
+            Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
+        })
+    }
+
+    /// Adapts the session to `synchronous_standby_names`. Call it after each check, with `None` if that has failed.
+    #[doc(hidden)]
+    pub fn on_checked(&mut self, inspection: Option<&Inspection>) {
+        self.receiver
+            .status()
+            .set_in_quorum(inspection.is_some_and(|found| found.standbys.relay_is_in_quorum()));
+        if let Some(inspection) = inspection {
+            self.visibility.watch_commits(&self.session.admin, &inspection.standbys);
+        }
+    }
+
+    /// Says why the stream has been unable to pass on a commit for longer than `limit`, if that is the case.
+    #[doc(hidden)]
+    pub fn describe_held_commit(&self, limit: Duration) -> Option<String> {
+        self.visibility.describe_held_commit(limit)
+    }
+}

@@ -1,0 +1,178 @@
+//! Replaces the walsender of a session, which is the only way to change the protocol.
+//!
+//! The state machine keeps its outstanding events, and the new walsender starts after the last transaction that was read. No
+//! event is repeated, and an event that cannot be delivered does not delay the replacement.
+//!
+//! Commands and other relays identify a session by its walsender, so they must not act on the moment without one:
+//!
+//! - The relay's row is locked throughout. No command can make a decision, and no other relay can run its first task.
+//! - A command that is already waiting for the relay sees an advisory lock of the new walsender, and keeps waiting.
+//!
+//! If another relay takes the slot all the same, the replacement fails, and the session ends as it does when a connection is lost.
+
+use std::time::Duration;
+
+use postrider_relay::{Frame, Lsn};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::types::Type;
+
+use super::SlotStream;
+use crate::connect::admin::Admin;
+use crate::connect::client::Parameter;
+use crate::connect::replication::ReplicationConnection;
+use crate::connect::server::Server;
+use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
+use crate::connect::sqlstate::Operation;
+use crate::connect::wire::WireError;
+use crate::error::Error;
+use crate::preflight::schema_level::SchemaLevel;
+use crate::source::wal::reader::End;
+use crate::source::wal::receiver::Receiver;
+use crate::source::wal::streamed::{StreamedTransactions, followed_oids};
+use crate::source::wal::walsender::{Protocol, Walsender};
+use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
+
+const WHAT: &str = "change the replication protocol";
+/// The first key of the advisory lock, which `operator/requests/senders.sql` repeats. The second is a hash of the slot name.
+const KEY: i32 = 1_886_548_839;
+/// A replacement takes milliseconds, unless it has to wait for a quarantine task or a command.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A walsender that is working through a large transaction reads its socket rarely, so it is terminated after this time.
+const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
+/// This is much shorter than the time that a standby relay needs to take a free slot.
+const SLOT_POLL: Duration = Duration::from_millis(2);
+
+/// The task that returns the receiver of the new walsender.
+pub(super) type ReplacementTask = JoinSet<Result<Receiver, Error>>;
+
+#[doc(hidden)]
+impl SlotStream {
+    /// Whether the error from [`Self::next`] only means that the stream must continue with [`Protocol::AtCommit`].
+    pub fn needs_fallback(&self) -> bool {
+        matches!(self.ended, Some(End::Doubt(_)))
+    }
+
+    /// The position below which every transaction has been read, unless a transaction is being received.
+    pub fn position_between_transactions(&self) -> Option<Lsn> {
+        self.position.between_transactions()
+    }
+
+    /// Makes [`Self::next`] return the frames from [`Self::drain_until_error`] again.
+    pub fn put_back(&mut self, frames: Vec<Frame>) {
+        self.unread = frames.into();
+    }
+
+    /// Starts to replace the walsender with one that uses `protocol`. The stream must be between two transactions, and must not
+    /// be read until [`Self::replaced`] has returned. `admin` replaces the stream's SQL connection, which may be broken.
+    pub fn replace_walsender(&mut self, protocol: Protocol, admin: Option<&Admin>) {
+        let start = self.position_between_transactions().expect("no transaction is being received");
+        if let Some(admin) = admin {
+            self.session.admin = admin.clone();
+        }
+        let (server, target) = (self.session.admin.pinned_server(), self.session.target.clone());
+        let outboxes = followed_oids(self.session.coverage.as_ref());
+        let streamed = StreamedTransactions::new(protocol, &self.session.admin, &target, &outboxes);
+        let replacement = Replacement { server, target, old_pid: self.walsender_pid(), protocol, start };
+        let (finish_old, report_every) = (self.receiver.finish(), self.session.report_every);
+        self.replacement.insert(JoinSet::new()).spawn(async move {
+            let walsender = replacement.run(finish_old).await?;
+            Ok(Receiver::spawn(walsender, report_every, streamed))
+        });
+    }
+
+    /// Whether [`Self::replaced`] has yet to return.
+    pub fn is_replacing(&self) -> bool {
+        self.replacement.is_some()
+    }
+
+    /// Whether the old walsender can still be read after [`Self::replaced`] has failed.
+    pub fn can_continue(&self) -> bool {
+        self.ended.is_none() && !self.receiver.status().is_finishing()
+    }
+
+    /// Waits for the new walsender, and returns its pid. Cancel safe.
+    pub async fn replaced(&mut self) -> Result<i32, Error> {
+        let result = self.replacement.as_mut().expect("a replacement has started").join_next().await;
+        self.replacement = None;
+        let receiver = result.and_then(Result::ok).expect("the task neither panics nor is cancelled")?;
+        receiver.status().continue_reports_of(self.receiver.status());
+        (self.receiver, self.ended) = (receiver, None);
+        Ok(self.walsender_pid())
+    }
+}
+
+/// The inputs of a replacement.
+struct Replacement {
+    /// Reaches the session's server and no other.
+    server: Server,
+    target: RelayTarget,
+    old_pid: i32,
+    protocol: Protocol,
+    /// Every transaction that committed below this position has been read.
+    start: Lsn,
+}
+
+impl Replacement {
+    /// Returns the new walsender. `finish_old` asks the old one to exit, and waits for that.
+    async fn run(self, finish_old: impl Future<Output = ()>) -> Result<Walsender, Error> {
+        let replaced = timeout(REPLACEMENT_TIMEOUT, Box::pin(self.take_slot(finish_old))).await;
+        match replaced.unwrap_or_else(|_| Err(Error::outage(WHAT, "no answer in time"))) {
+            // The next session finds out whether the problem is fatal.
+            Err(Error::Stop(problem)) => Err(Error::Outage(problem.what)),
+            result => result,
+        }
+    }
+
+    async fn take_slot(&self, finish_old: impl Future<Output = ()>) -> Result<Walsender, Error> {
+        let failed = |error: WireError| Error::outage(WHAT, error);
+        let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
+        let admin = Admin::connect(&self.server).await?;
+        let has_decisions = SchemaLevel::read(&admin).await? >= SchemaLevel::DECISIONS;
+        let mut connection = ReplicationConnection::open(&admin).await.map_err(failed)?;
+        let announce = format!(
+            "select pg_advisory_lock_shared({KEY}, hashtext({})), {LIMIT_IDLE_SESSION}",
+            literal(slot)
+        );
+        connection.query(&announce).await.map_err(failed)?;
+
+        self.lock_relay(&admin).await?;
+        timeout(FINISH_TIMEOUT, finish_old).await.ok();
+        let terminate = format!(
+            "select pg_terminate_backend(active_pid) from pg_replication_slots
+             where slot_name = {} and active_pid = {old_pid}",
+            literal(slot)
+        );
+        while !connection.query(&terminate).await.map_err(failed)?.is_empty() {
+            sleep(SLOT_POLL).await;
+        }
+        let walsender =
+            Walsender::start(connection, &self.target, self.start, self.protocol).await.map_err(failed)?;
+        if has_decisions {
+            let statement = include_str!("replace_walsender/continue_session.sql");
+            admin.execute_with(WHAT, Operation::Relay, statement, &[slot, &old_pid]).await?;
+        }
+        admin.end(WHAT, "commit").await?;
+        Ok(walsender)
+    }
+
+    /// Begins the transaction that locks the relay's row. Fails if another relay has had the slot since the old walsender.
+    async fn lock_relay(&self, admin: &Admin) -> Result<(), Error> {
+        admin.begin(WHAT).await?;
+        let settings = format!(
+            "set local synchronous_commit = local; set local lock_timeout = {}",
+            REPLACEMENT_TIMEOUT.as_millis()
+        );
+        admin.batch(WHAT, Operation::Relay, &settings).await?;
+        let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
+        let parameters: [Parameter<'_>; 2] = [(&slot, Type::TEXT), (&old_pid, Type::TEXT)];
+        let lock = include_str!("replace_walsender/lock_relay.sql");
+        let rows = admin.query_within(WHAT, Operation::Relay, REPLACEMENT_TIMEOUT, lock, &parameters).await?;
+        if rows.first().is_some_and(|row| row.get("is_ours")) {
+            Ok(())
+        } else {
+            Err(Error::outage(WHAT, "another session may have used the slot"))
+        }
+    }
+}
