@@ -1,4 +1,4 @@
-//! The event source that streams a logical replication slot.
+//! The event source that reads a logical replication slot.
 //!
 //! A session consists of a replication connection and an SQL connection that checks the slot and the publication.
 //! At most one connection attempt and one check run at a time, and each has its own timeout.
@@ -10,9 +10,8 @@
 mod acknowledge;
 mod check;
 mod connect;
-mod protocol;
+mod fallback;
 mod stall;
-mod switch;
 mod unsendable;
 
 use std::sync::Arc;
@@ -38,7 +37,7 @@ use crate::run::recovery::plan::Policy;
 use acknowledge::Acknowledger;
 use check::CheckResult;
 use connect::Found;
-use protocol::ProtocolChoice;
+use fallback::ProtocolChoice;
 use stall::StallDetector;
 use unsendable::Unsendable;
 
@@ -47,7 +46,7 @@ const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 /// If the end of a backfill is not stored within this time, its last rows are sent again.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Streams the slot, and reconnects with backoff.
+/// Reads the slot, and reconnects with backoff.
 pub(crate) struct Replication {
     server: Server,
     /// The same settings, restricted to the host and timeline of the latest session.
@@ -99,7 +98,7 @@ enum State {
     /// Waiting for the time of the next connection attempt.
     Waiting(Instant),
     Connecting(BoxFuture<'static, Result<Found, Error>>),
-    Streaming(Box<Streaming>),
+    Reading(Box<Reading>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
     Ending(BoxFuture<'static, Result<Wakeup, Error>>),
     /// The server cannot send the next transaction.
@@ -110,7 +109,7 @@ enum State {
     Failed,
 }
 
-struct Streaming {
+struct Reading {
     stream: SlotStream,
     acks: Acknowledger,
 }
@@ -122,11 +121,11 @@ enum Wakeup {
     Frame(Frame),
     Blocked(Unsendable),
     /// The stream must continue with protocol 1. [`State::Ending`] also hands the stream back.
-    FallBack(Error, Option<Box<Streaming>>),
+    FallBack(Error, Option<Box<Reading>>),
     /// The walsender with this pid has replaced the earlier one.
-    Switched(i32),
+    Replaced(i32),
     /// The return to streaming has failed, and the earlier walsender continues.
-    NotSwitched(Error),
+    NotReplaced(Error),
     Event(SourceEvent),
     Finished,
 }
@@ -135,8 +134,8 @@ enum Wakeup {
 async fn wait_for_stream(stream: &mut SlotStream) -> Result<Wakeup, Error> {
     if stream.is_replacing() {
         return match stream.replaced().await {
-            Err(error) if stream.can_continue() => Ok(Wakeup::NotSwitched(error)),
-            result => result.map(Wakeup::Switched),
+            Err(error) if stream.can_continue() => Ok(Wakeup::NotReplaced(error)),
+            result => result.map(Wakeup::Replaced),
         };
     }
     match stream.next().await {
@@ -155,8 +154,8 @@ impl State {
                 Ok(Wakeup::Connect)
             }
             Self::Connecting(attempt) => attempt.await.map(Wakeup::Attempted),
-            Self::Streaming(streaming) => loop {
-                let Streaming { stream, acks } = &mut **streaming;
+            Self::Reading(reading) => loop {
+                let Reading { stream, acks } = &mut **reading;
                 let is_replacing = stream.is_replacing();
                 if !is_replacing {
                     acks.proceed(stream);
@@ -270,14 +269,14 @@ impl Replication {
 
     /// Describes a commit that has not become visible for too long.
     fn held_commit(&self) -> Option<String> {
-        let State::Streaming(streaming) = &self.state else { return None };
-        streaming.stream.describe_held_commit(self.stalled_after)
+        let State::Reading(reading) = &self.state else { return None };
+        reading.stream.describe_held_commit(self.stalled_after)
     }
 
     /// Describes the failure that has kept the relay from acknowledging for too long.
     fn frozen_slot(&self) -> Option<String> {
-        let State::Streaming(streaming) = &self.state else { return None };
-        let mut failures = self.check_failure.iter().chain(&streaming.acks.failure);
+        let State::Reading(reading) = &self.state else { return None };
+        let mut failures = self.check_failure.iter().chain(&reading.acks.failure);
         let (since, error) = failures.find(|(since, _)| since.elapsed() > self.stalled_after)?;
         Some(format!("the slot has not advanced for {} s: failed to {error}", since.elapsed().as_secs()))
     }
@@ -309,7 +308,7 @@ impl EventSource for Replication {
                 biased;
                 Some((id, result)) = check => {
                     if let Some(event) = self.on_check_result(id, result) {
-                        // A relay that is stopping or has no room for frames would gain nothing from a switch.
+                        // A relay that is stopping or has no room for frames would gain nothing from a new walsender.
                         if accepting && let SourceEvent::Checked(_, _, Some(inspection)) = &event {
                             self.return_to_streaming_if_due(inspection);
                         }
@@ -330,16 +329,16 @@ impl EventSource for Replication {
                         return SourceEvent::Frame(frame);
                     }
                     Ok(Wakeup::Blocked(unsendable)) => return self.on_blocked(unsendable),
-                    Ok(Wakeup::FallBack(cause, streaming)) => {
-                        if let Some(streaming) = streaming {
-                            self.state = State::Streaming(streaming);
+                    Ok(Wakeup::FallBack(cause, reading)) => {
+                        if let Some(reading) = reading {
+                            self.state = State::Reading(reading);
                         }
                         if let Some(event) = self.fall_back(cause) {
                             return event;
                         }
                     }
-                    Ok(Wakeup::Switched(walsender_pid)) => return self.on_switched(walsender_pid),
-                    Ok(Wakeup::NotSwitched(error)) => self.on_not_switched(&error),
+                    Ok(Wakeup::Replaced(walsender_pid)) => return self.on_replaced(walsender_pid),
+                    Ok(Wakeup::NotReplaced(error)) => self.on_not_replaced(&error),
                     Ok(Wakeup::Event(event)) => return event,
                     Ok(Wakeup::Finished) => return self.restart("the missing rows are sent, resuming the stream"),
                     Err(error) => return self.fail(error),
@@ -356,8 +355,8 @@ impl EventSource for Replication {
         if let Some(rows) = &mut self.backfill {
             return rows.try_next();
         }
-        let State::Streaming(streaming) = &mut self.state else { return None };
-        streaming.stream.try_next().inspect(|frame| self.stall.on_frame(frame))
+        let State::Reading(reading) = &mut self.state else { return None };
+        reading.stream.try_next().inspect(|frame| self.stall.on_frame(frame))
     }
 
     fn check(&mut self, id: CheckId) {
@@ -369,7 +368,7 @@ impl EventSource for Replication {
             return rows.report(watermark);
         }
         match &mut self.state {
-            State::Streaming(streaming) => streaming.acks.acknowledge(watermark),
+            State::Reading(reading) => reading.acks.acknowledge(watermark),
             State::Blocked(unsendable) => unsendable.ack_pending = true,
             State::Ending(_) => {}
             State::Waiting(_) | State::Connecting(_) | State::Finishing(_) | State::Failed => return,
@@ -404,20 +403,20 @@ impl EventSource for Replication {
     /// into the same problem.
     fn on_fenced(&mut self, error: Error) {
         self.state = match std::mem::replace(&mut self.state, State::Failed) {
-            State::Streaming(mut streaming) if !streaming.stream.is_replacing() => {
+            State::Reading(mut reading) if !reading.stream.is_replacing() => {
                 self.running_check = None;
                 State::Ending(Box::pin(async move {
-                    let stream = &mut streaming.stream;
+                    let stream = &mut reading.stream;
                     let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
                     if stream.needs_fallback() {
                         stream.put_back(frames);
-                        return Ok(Wakeup::FallBack(error, Some(streaming)));
+                        return Ok(Wakeup::FallBack(error, Some(reading)));
                     }
                     Unsendable::from_error(error, frames, stream).map(Wakeup::Blocked)
                 }))
             }
             // In the blocked state this only means that another relay tried the slot. It will get no further.
-            // During a switch, the task is repeated with the new walsender.
+            // During a replacement, the task is repeated with the new walsender.
             other => other,
         };
     }
@@ -426,7 +425,7 @@ impl EventSource for Replication {
         let is_sent = self.driver.policy() == Policy::SendBackfill
             && self.backfill.as_ref().is_some_and(BackfillReader::is_sent);
         let is_at_end = self.end.is_some_and(|end| self.acknowledged() >= end);
-        self.is_done || is_sent || (matches!(self.state, State::Streaming(_)) && is_at_end)
+        self.is_done || is_sent || (matches!(self.state, State::Reading(_)) && is_at_end)
     }
 
     fn on_caught_up(&mut self) -> bool {
@@ -468,14 +467,14 @@ impl EventSource for Replication {
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {
         if let Some(rows) = self.backfill {
             rows.close(limit).await;
-            if let State::Streaming(streaming) = self.state {
-                streaming.stream.close(None, limit).await;
+            if let State::Reading(reading) = self.state {
+                reading.stream.close(None, limit).await;
             }
             return last.map(Watermark::lsn);
         }
         match self.state {
-            State::Streaming(streaming) => {
-                let (Streaming { mut stream, acks }, started) = (*streaming, Instant::now());
+            State::Reading(reading) => {
+                let (Reading { mut stream, acks }, started) = (*reading, Instant::now());
                 if stream.is_replacing() {
                     timeout(limit / 2, wait_for_stream(&mut stream)).await.ok()?.ok()?;
                 }

@@ -7,7 +7,7 @@ use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
 
-use super::{Replication, State, Streaming};
+use super::{Reading, Replication, State};
 use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
@@ -32,8 +32,8 @@ impl Replication {
     pub(super) fn start_check(&mut self, id: CheckId) {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.state {
-            State::Streaming(streaming) if !streaming.stream.is_replacing() => {
-                (Some(streaming.stream.walsender_pid()), None)
+            State::Reading(reading) if !reading.stream.is_replacing() => {
+                (Some(reading.stream.walsender_pid()), None)
             }
             State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),
             _ => return,
@@ -103,8 +103,8 @@ impl Replication {
         if let Ok(inspection) = &result.inspection {
             self.observe(inspection, result.is_busy);
         }
-        if let State::Streaming(streaming) = &mut self.state {
-            streaming.stream.on_checked(result.inspection.as_deref().ok());
+        if let State::Reading(reading) = &mut self.state {
+            reading.stream.on_checked(result.inspection.as_deref().ok());
         }
         let acknowledged = self.acknowledged();
         let reads_added_tables = self.session_target.tables() != self.target.tables();
@@ -124,17 +124,17 @@ impl Replication {
             }
             (State::Blocked(_), Err(error @ Error::Outage(_))) if !error.is_session_over() => unreachable,
             // The next session leaves out an added table that is the cause, and finds any other problem again.
-            (State::Streaming(_), Err(Error::Stop(problem)))
+            (State::Reading(_), Err(Error::Stop(problem)))
                 if reads_added_tables && problem.reason != Reason::SlotLost =>
             {
                 self.restart(&problem.what)
             }
             // The problem is fatal, the server was replaced, or another relay holds the lock.
-            (State::Blocked(_), Err(error)) | (State::Streaming(_), Err(error @ Error::Stop(_))) => {
+            (State::Blocked(_), Err(error)) | (State::Reading(_), Err(error @ Error::Stop(_))) => {
                 self.fail(error)
             }
-            (State::Streaming(streaming), Ok(inspection)) => {
-                let Streaming { stream, acks } = &mut **streaming;
+            (State::Reading(reading), Ok(inspection)) => {
+                let Reading { stream, acks } = &mut **reading;
                 if let Some(admin) = &self.admin {
                     acks.on_checked(admin);
                 }
@@ -153,14 +153,14 @@ impl Replication {
                     None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
                 }
             }
-            (State::Streaming(_), Err(error)) if error.is_shutdown() => {
+            (State::Reading(_), Err(error)) if error.is_shutdown() => {
                 SourceEvent::Checked(id, CheckOutcome::ShuttingDown, None)
             }
-            (State::Streaming(_), Err(error)) if error.is_session_over() => {
+            (State::Reading(_), Err(error)) if error.is_session_over() => {
                 self.on_fenced(error);
                 return None;
             }
-            (State::Streaming(_), Err(error)) => {
+            (State::Reading(_), Err(error)) => {
                 let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
                 self.check_failure = Some((since, error));
                 if since.elapsed().min(self.last_frame_at.elapsed()) <= DEAD_AFTER {

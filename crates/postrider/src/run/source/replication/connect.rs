@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::acknowledge::Acknowledger;
 use super::stall::StallDetector;
-use super::{Replication, State, Streaming};
+use super::{Reading, Replication, State};
 use crate::run::recovery::driver::{Driver, SlotStart};
 use crate::run::recovery::plan::{Policy, Step};
 use crate::run::source::reconnect::Reconnect;
@@ -58,7 +58,7 @@ pub(super) enum Found {
 
 pub(super) struct Connected {
     admin: Admin,
-    streaming: Streaming,
+    reading: Reading,
     backfill: Option<BackfillReader>,
     history: TimelineHistory,
     /// See [`Replication::session_target`].
@@ -204,12 +204,12 @@ impl Replication {
             let session_target = unlisted.extend(&admin, &target).await?;
             let stream = SlotStream::resume(&admin, &session_target, report_every, start, protocol).await?;
             tables::record_takeover(&admin, &target, &listed, &inspection).await?;
-            let streaming = Streaming { stream, acks: Acknowledger::new(&admin, target.slot()) };
+            let reading = Reading { stream, acks: Acknowledger::new(&admin, target.slot()) };
             let backfill =
                 if sends_backfill { Some(BackfillReader::open(&admin, &target).await?) } else { None };
             Ok(Found::Connected(Box::new(Connected {
                 admin,
-                streaming,
+                reading,
                 backfill,
                 history,
                 session_target,
@@ -231,7 +231,7 @@ impl Replication {
     fn on_connected(&mut self, connected: Connected) -> SourceEvent {
         let Connected {
             admin,
-            streaming,
+            reading,
             backfill,
             history,
             session_target,
@@ -240,14 +240,14 @@ impl Replication {
             inspection,
         } = connected;
         self.session_target = session_target;
-        let walsender_pid = streaming.stream.walsender_pid();
+        let walsender_pid = reading.stream.walsender_pid();
         // The first entry for a table counts, and a copied row is newer than the position at which its table has left.
         let mut tables = if backfill.is_some() { tables::backfill_tables(&inspection) } else { Vec::new() };
-        tables.extend(streaming.stream.followed_tables());
+        tables.extend(reading.stream.followed_tables());
         info!(walsender_pid, "the replication slot streams from {}", admin.endpoint());
         self.driver.on_session_start(Source::Wal);
         self.last_frame_at = Instant::now();
-        (self.state, self.backfill) = (State::Streaming(Box::new(streaming)), backfill);
+        (self.state, self.backfill) = (State::Reading(Box::new(reading)), backfill);
         self.warn_about_coverage(&inspection);
         self.session_server = admin.pinned_server();
         self.superseded = Some(Box::pin(admin.wait_until_superseded()));

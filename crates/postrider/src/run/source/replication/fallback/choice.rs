@@ -1,6 +1,6 @@
 //! Decides when a relay that has fallen back to protocol 1 returns to streaming. It performs no I/O.
 //!
-//! Each switch makes the server read the WAL again from the slot's `restart_lsn`, while all events wait. The relay therefore
+//! Each new walsender makes the server read the WAL again from the slot's `restart_lsn`, while all events wait. The relay therefore
 //! prefers to return when that is cheap, and stays longer with protocol 1 each time that it needs it again soon.
 
 use std::time::{Duration, Instant};
@@ -20,8 +20,8 @@ const CHEAP_WAL_BYTES: u64 = 128 << 20;
 /// Even with a tiny `limits.in_flight_bytes`, there is room for open transactions with a few events.
 const HELD_BYTES_MIN: usize = 64 << 10;
 
-/// The protocol for the next walsender. The choice outlives the sessions, so that a failed switch still makes progress.
-pub(super) struct ProtocolChoice {
+/// The protocol for the next walsender. The choice outlives the sessions, so that a failed replacement still makes progress.
+pub(crate) struct ProtocolChoice {
     configured: Protocol,
     phase: Phase,
     stay: Duration,
@@ -52,7 +52,7 @@ pub(super) struct Positions {
 }
 
 impl ProtocolChoice {
-    pub(super) fn of(config: &Config) -> Self {
+    pub(crate) fn of(config: &Config) -> Self {
         // A streamed logical message does not name its savepoint, so nothing shows whether it was rolled back.
         Self::new(if config.postgres.streaming && config.outbox.message_prefix.is_empty() {
             Protocol::Streaming { bytes_max: HELD_BYTES_MIN.max(config.limits.in_flight_bytes / 2) }
@@ -70,7 +70,7 @@ impl ProtocolChoice {
     }
 
     /// A new session reads the WAL again anyway, so it ends a stay.
-    pub(super) fn for_new_session(&mut self, now: Instant) -> Protocol {
+    pub(crate) fn for_new_session(&mut self, now: Instant) -> Protocol {
         if matches!(self.phase, Phase::Staying { .. }) {
             self.phase = Phase::Configured { returned_at: Some(now) };
         }
@@ -87,7 +87,7 @@ impl ProtocolChoice {
         self.phase = Phase::Rereading { until: Lsn(u64::MAX) };
     }
 
-    /// Returns true if the relay must now switch back to streaming.
+    /// Returns true if the relay must now return to streaming.
     pub(super) fn on_checked(
         &mut self,
         now: Instant,
