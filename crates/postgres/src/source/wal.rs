@@ -18,13 +18,14 @@
 //!
 //! | module | case |
 //! | --- | --- |
-//! | [`watchdog`] | The connection has died silently. |
+//! | [`arrivals`], [`watchdog`] | The connection has died silently. |
 //! | [`diagnose`] | The walsender has failed. |
 //! | [`unsendable`] | The server cannot send the next transaction. |
 //! | `slot_stream::replace_walsender` | The session must continue with the other protocol. |
 //! | [`create_slot`], [`progress`] | There is no slot yet. |
 
 pub(crate) mod acknowledged;
+mod arrivals;
 pub(crate) mod create_slot;
 mod decode;
 mod diagnose;

@@ -4,15 +4,14 @@
 //! further frames. Otherwise it would end the session after `wal_sender_timeout`.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use postrider_relay::Lsn;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
+use tokio::task::coop::unconstrained;
 
 use crate::connect::wire::WireError;
+use crate::source::wal::arrivals::Arrivals;
 use crate::source::wal::decode::Received;
 use crate::source::wal::reader::{End, read_frames};
 use crate::source::wal::status::StatusUpdates;
@@ -32,8 +31,7 @@ pub(crate) struct Receiver {
 
 #[derive(Default)]
 struct Shared {
-    /// The highest position in a message from the server.
-    arrived: AtomicU64,
+    arrivals: Arrivals,
     status: StatusUpdates,
     /// The task has ended.
     finished: Notify,
@@ -52,7 +50,7 @@ impl Receiver {
         task.spawn(async move {
             let (mut reader, writer) = tokio::io::split(socket);
             let read = async {
-                match read_frames(&mut reader, streamed, &sender, &state.arrived, &state.status).await {
+                match read_frames(&mut reader, streamed, &sender, &state.arrivals, &state.status).await {
                     Err(End::Failed(error)) => error,
                     Err(doubt @ End::Doubt(_)) => {
                         sender.send(Err(doubt)).await.ok();
@@ -64,7 +62,8 @@ impl Receiver {
             let result = tokio::select! {
                 biased;
                 error = read => Err(error),
-                result = state.status.run(writer, report_every) => result,
+                // A busy reader uses up the task's budget, which must not keep the status updates from running.
+                result = unconstrained(state.status.run(writer, report_every)) => result,
             };
             if let Err(error) = result {
                 tokio::select! {
@@ -94,8 +93,8 @@ impl Receiver {
         &self.shared.status
     }
 
-    pub(super) fn arrived(&self) -> Lsn {
-        Lsn(self.shared.arrived.load(Relaxed))
+    pub(super) fn arrivals(&self) -> &Arrivals {
+        &self.shared.arrivals
     }
 
     /// Returns a future that sends a final status update and waits until the server closes the connection. The caller applies
@@ -106,5 +105,24 @@ impl Receiver {
             shared.status.finish();
             shared.finished.notified().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use tokio::io::{AsyncReadExt as _, duplex, join};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_that_is_always_ready_delays_neither_status_updates_nor_other_tasks() {
+        let without_frames = Cursor::new(b"C\0\0\0\x05\0".repeat(100_000));
+        let (writer, mut server) = duplex(1024);
+        let walsender = Walsender { socket: Box::new(join(without_frames, writer)), pid: 1 };
+        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None);
+        assert_eq!(server.read_u8().await.expect("a status update"), b'd');
+        assert!(receiver.try_next().is_none(), "the reader has kept the thread until the end of its input");
     }
 }

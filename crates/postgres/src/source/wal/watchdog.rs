@@ -10,7 +10,8 @@ use crate::error::Error;
 
 /// Tracks the time that [`crate::SlotStream::next`] has waited without receiving anything.
 pub(super) struct StreamWatchdog {
-    limit: Duration,
+    /// How long something that the server has sent may take to begin to arrive.
+    pub(super) limit: Duration,
     since: Instant,
     listened_until: Instant,
 }
@@ -37,10 +38,6 @@ impl StreamWatchdog {
 
     pub(super) fn so_far(&self) -> Duration {
         if self.listened_until.elapsed() > NOT_READING_AFTER { Duration::ZERO } else { self.since.elapsed() }
-    }
-
-    pub(super) fn is_too_long(&self) -> bool {
-        self.so_far() > self.limit
     }
 }
 
@@ -83,9 +80,9 @@ mod tests {
         // One long call of `next`.
         sleep(NOT_READING_AFTER + Duration::from_millis(300)).await;
         drop(listening);
-        assert!(silence.so_far() > NOT_READING_AFTER && silence.is_too_long());
+        assert!(silence.so_far() > NOT_READING_AFTER);
         // Reading is paused.
         sleep(NOT_READING_AFTER + Duration::from_millis(100)).await;
-        assert!(silence.so_far().is_zero() && !silence.is_too_long());
+        assert!(silence.so_far().is_zero());
     }
 }

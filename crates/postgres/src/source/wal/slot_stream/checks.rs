@@ -15,12 +15,24 @@ impl SlotStream {
         (!same).then(|| Error::Outage(TABLES_CHANGED.to_owned()))
     }
 
-    /// How long the caller has waited for frames without receiving any.
+    /// How long the caller has waited for frames while no byte has arrived.
     pub fn silence(&self) -> Duration {
-        self.watchdog.so_far()
+        self.watchdog.so_far().min(self.since_last_byte())
     }
 
-    /// Returns an error if the walsender has sent data and nothing has arrived for `wal_sender_timeout`. Call
+    /// The time since the last byte was read. Unlike [`Self::silence`], it also grows while the relay has no room for frames.
+    #[doc(hidden)]
+    pub fn since_last_byte(&self) -> Duration {
+        self.receiver.arrivals().since_last_byte()
+    }
+
+    /// A number that grows while a large row or block is arriving.
+    #[doc(hidden)]
+    pub fn partial_reads(&self) -> u64 {
+        self.receiver.arrivals().partial_reads()
+    }
+
+    /// Returns an error if the walsender has sent data and no byte has arrived for `wal_sender_timeout`. Call
     /// it after each [`crate::Admin::check`].
     ///
     /// Silence alone proves nothing, because a server that receives regular status updates sends no
@@ -28,8 +40,8 @@ impl SlotStream {
     /// ends the session.
     pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
         let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
-        let arrived = self.receiver.arrived();
-        (sent > arrived && self.watchdog.is_too_long()).then(|| {
+        let arrived = self.receiver.arrivals().position();
+        (sent > arrived && self.silence() > self.watchdog.limit).then(|| {
             Error::Outage(format!("the server has sent up to {sent}, but nothing arrived after {arrived}"))
         })
     }

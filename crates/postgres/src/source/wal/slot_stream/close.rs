@@ -93,10 +93,12 @@ impl SlotStream {
                     return None;
                 }
             }
-            match timeout(limit, self.next()).await.ok()? {
-                Ok(_) if frames.len() == DRAINED_FRAMES_MAX => return None,
-                Ok(frame) => frames.push(frame),
-                Err(error) => return Some((frames, error)),
+            match timeout(limit, self.next()).await {
+                Ok(Ok(_)) if frames.len() == DRAINED_FRAMES_MAX => return None,
+                Ok(Ok(frame)) => frames.push(frame),
+                Ok(Err(error)) => return Some((frames, error)),
+                Err(_) if self.since_last_byte() < limit => {}
+                Err(_) => return None,
             }
         }
     }

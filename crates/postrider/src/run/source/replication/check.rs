@@ -12,7 +12,7 @@ use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{EventSource as _, SourceEvent};
 
-/// The session ends when no frame has been read and checks have failed for this long. Either the connection is dead, or
+/// The session ends when nothing has been read and checks have failed for this long. Either the connection is dead, or
 /// the buffer is full and hides the keepalives of a server that is shutting down and waits for the relay to leave.
 const DEAD_AFTER: Duration = Duration::from_secs(8);
 
@@ -100,11 +100,12 @@ impl Replication {
     pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
         self.running_check = None;
         self.admin = result.admin;
-        if let Ok(inspection) = &result.inspection {
-            self.observe(inspection, result.is_busy);
-        }
         if let State::Reading(reading) = &mut self.state {
             reading.stream.on_checked(result.inspection.as_deref().ok());
+            self.stall.on_partial_reads(reading.stream.partial_reads());
+        }
+        if let Ok(inspection) = &result.inspection {
+            self.observe(inspection, result.is_busy);
         }
         let acknowledged = self.acknowledged();
         let reads_added_tables = self.session_target.tables() != self.target.tables();
@@ -160,10 +161,11 @@ impl Replication {
                 self.on_fenced(error);
                 return None;
             }
-            (State::Reading(_), Err(error)) => {
+            (State::Reading(reading), Err(error)) => {
                 let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
                 self.check_failure = Some((since, error));
-                if since.elapsed().min(self.last_frame_at.elapsed()) <= DEAD_AFTER {
+                let silence = self.last_frame_at.elapsed().min(reading.stream.since_last_byte());
+                if since.elapsed().min(silence) <= DEAD_AFTER {
                     return Some(unreachable);
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";

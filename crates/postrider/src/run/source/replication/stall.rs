@@ -15,6 +15,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct StallDetector {
     /// The highest position that the stream has reported.
     received: Lsn,
+    /// The latest argument of [`Self::on_partial_reads`].
+    partial_reads: u64,
     /// Set while the stream is expected to advance and has not.
     waiting: Option<Waiting>,
 }
@@ -40,6 +42,13 @@ impl StallDetector {
             _ => {}
         }
         self.waiting = None;
+    }
+
+    /// A row that is still arriving is progress too.
+    pub(super) fn on_partial_reads(&mut self, count: u64) {
+        if std::mem::replace(&mut self.partial_reads, count) != count {
+            self.waiting = None;
+        }
     }
 
     /// The relay is not reading, so a lack of progress says nothing about the server.
