@@ -81,6 +81,15 @@ impl Keepalive {
     }
 }
 
+/// Makes a write wait while the kernel has `bytes` that it has not sent, so that a completed write shows that the peer is
+/// receiving. It does not limit the bytes in transit, and has no effect on a system without this option.
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) {
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(socket).set_tcp_notsent_lowat(bytes);
+    #[cfg(not(target_os = "linux"))]
+    let _ = (socket, bytes);
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use socket2::{Domain, Socket, Type};

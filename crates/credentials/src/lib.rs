@@ -24,7 +24,7 @@ pub use tls::{Roots, Trust, client_config};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::file::read_text;
-    pub use crate::keepalive::Keepalive;
+    pub use crate::keepalive::{Keepalive, limit_unsent_bytes};
     pub use crate::unsupported::advice_for;
 }
 

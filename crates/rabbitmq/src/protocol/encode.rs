@@ -20,9 +20,22 @@ const PERSISTENT: u8 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
     pub(crate) bytes: Vec<u8>,
+    /// The number of bytes that were removed from the front.
+    removed: u64,
 }
 
 impl Frames {
+    /// The offset of the buffer's end among all bytes of the connection.
+    pub(crate) fn end(&self) -> u64 {
+        self.removed + self.bytes.len() as u64
+    }
+
+    /// Removes the first `count` bytes, which have been written.
+    pub(crate) fn remove(&mut self, count: usize) {
+        self.bytes.drain(..count);
+        self.removed += count as u64;
+    }
+
     /// Appends the bytes that start a connection.
     pub(crate) fn protocol_header(&mut self) {
         self.push(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1()));

@@ -64,6 +64,11 @@ impl AmqpSocket {
         self.out.bytes.len() - self.written
     }
 
+    /// The number of bytes written since the connection was opened.
+    pub(crate) fn total_written(&self) -> u64 {
+        self.out.end() - self.unwritten() as u64
+    }
+
     /// Reads and writes as much as possible, and completes once any bytes were transferred. Cancel safe.
     pub(crate) async fn transfer(&mut self) -> io::Result<IoProgress> {
         poll_fn(|cx| {
@@ -83,7 +88,7 @@ impl AmqpSocket {
                 }
             }
             if self.written == self.out.bytes.len() {
-                self.out.bytes.clear();
+                self.out.remove(self.written);
                 self.written = 0;
                 // A TLS stream buffers writes until it is flushed.
                 if self.unflushed && Pin::new(&mut *stream).poll_flush(cx).is_ready() {
@@ -111,7 +116,7 @@ impl AmqpSocket {
     pub(crate) fn drop_written(&mut self) {
         // Compacting only when more than half is sent keeps the cost of copying linear.
         if self.written > self.unwritten() {
-            self.out.bytes.drain(..self.written);
+            self.out.remove(self.written);
             self.written = 0;
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use postrider_credentials::internal::{Keepalive, advice_for};
+use postrider_credentials::internal::{Keepalive, advice_for, limit_unsent_bytes};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -22,11 +22,15 @@ use crate::outage::{Outage, OutageKind, with_timeout};
 
 /// How long an address may stay silent before the next one is tried beside it (RFC 8305, section 5).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+/// The timeouts begin when the socket has accepted a message. By default it accepts megabytes, which a slow link cannot
+/// carry within them.
+const UNSENT_BYTES_MAX: u32 = 256 * 1024;
 
 /// Opens a stream to the endpoint, with TLS if its scheme is `amqps`.
 pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Duplex>, Outage> {
     let (stream, config) = connect_tcp(endpoint, |address| async move {
         let stream = TcpStream::connect(address).await?;
+        limit_unsent_bytes(&stream, UNSENT_BYTES_MAX);
         configure(&stream).map(|()| stream)
     })
     .await?;

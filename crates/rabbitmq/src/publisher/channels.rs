@@ -46,6 +46,10 @@ pub(crate) struct Channels {
     without_channel: usize,
     /// When lanes started waiting for a channel, or when a channel last opened.
     opening_since: Duration,
+    /// Where the last request for a channel ends; see [`Frames::end`].
+    opens_until: u64,
+    /// The number of bytes that the socket has accepted.
+    written: u64,
     /// When a channel was last replaced because its whole window was nacked.
     reopened_at: Duration,
     /// Windows that wait for a lane, each with its predecessor.
@@ -175,13 +179,17 @@ impl Channels {
         }
     }
 
-    /// Records that the socket accepted bytes, which counts as progress for windows that are still being
-    /// written.
-    pub(crate) fn on_write(&mut self, now: Duration) {
-        for number in &self.writing {
-            if let Some(pipeline) = self.by_number.get_mut(number).and_then(Channel::pipeline) {
-                pipeline.on_progress(now);
-            }
+    /// Records that the socket has accepted `total` bytes so far.
+    ///
+    /// The broker cannot answer what it has not received, so this restarts the timeouts of everything that was waiting to be
+    /// written. Later traffic does not extend them.
+    pub(crate) fn on_write(&mut self, now: Duration, total: u64) {
+        let offset = std::mem::replace(&mut self.written, total);
+        for pipeline in self.by_number.values_mut().filter_map(Channel::pipeline) {
+            pipeline.on_write(now, offset);
+        }
+        if offset < self.opens_until {
+            self.opening_since = now;
         }
     }
 
@@ -317,6 +325,7 @@ impl Channels {
             self.without_channel -= 1;
             out.open_channel(number);
             out.select_confirms(number);
+            self.opens_until = out.end();
             let channel = Channel { state: State::Opening, next_tag: 1, returning: None };
             self.by_number.insert(number, channel);
         }

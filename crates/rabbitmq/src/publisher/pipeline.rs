@@ -53,8 +53,15 @@ impl Pipeline {
         self.batches.iter_mut().all(|batch| batch.write(out, channel, frame_max, enough))
     }
 
+    /// See [`UnconfirmedBatch::on_write`].
+    pub(crate) fn on_write(&mut self, now: Duration, offset: u64) {
+        for batch in &mut self.batches {
+            batch.on_write(now, offset);
+        }
+    }
+
     /// Restarts the stall timeout.
-    pub(crate) fn on_progress(&mut self, now: Duration) {
+    fn on_progress(&mut self, now: Duration) {
         if let Some(oldest) = self.batches.front_mut() {
             oldest.last_progress = now;
         }

@@ -148,7 +148,7 @@ impl<'a> Session<'a> {
         })?;
         if wrote {
             self.wrote_at = Instant::now();
-            self.channels.on_write(self.clock.now());
+            self.channels.on_write(self.clock.now(), self.socket.total_written());
         }
         if read {
             self.read_at = Instant::now();

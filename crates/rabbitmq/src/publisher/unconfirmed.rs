@@ -18,6 +18,8 @@ pub(crate) struct UnconfirmedBatch {
     positions: Vec<Position>,
     /// Messages that have not been encoded yet.
     unwritten: VecDeque<Message>,
+    /// Where the last encoded message ends; see [`Frames::end`].
+    encoded_until: u64,
     verdicts: Vec<Verdict>,
     /// Which messages have been acked or nacked.
     confirmed: Vec<bool>,
@@ -31,7 +33,7 @@ pub(crate) struct UnconfirmedBatch {
     return_cursor: usize,
     /// The reply code of a returned message that matched no position.
     pub(crate) unmatched: Option<u16>,
-    /// When the window got its channel, on the session clock.
+    /// The start of the confirm timeout on the session clock: when the window got its channel, or its upload last advanced.
     pub(crate) since: Duration,
     /// When a message was last written, confirmed or returned, on the session clock.
     pub(crate) last_progress: Duration,
@@ -48,6 +50,7 @@ impl UnconfirmedBatch {
             window: id,
             positions: messages.iter().map(|message| message.position).collect(),
             unwritten: messages.into(),
+            encoded_until: 0,
             verdicts: vec![Verdict::Unanswered; count],
             confirmed: vec![false; count],
             remaining: count,
@@ -73,8 +76,16 @@ impl UnconfirmedBatch {
             && let Some(message) = self.unwritten.pop_front()
         {
             out.publish(channel, &message, frame_max);
+            self.encoded_until = out.end();
         }
         self.unwritten.is_empty()
+    }
+
+    /// Restarts the timeouts if the window was waiting for a write that began at `offset`.
+    pub(crate) fn on_write(&mut self, now: Duration, offset: u64) {
+        if !self.unwritten.is_empty() || offset < self.encoded_until {
+            (self.since, self.last_progress) = (now, now);
+        }
     }
 
     /// Records a `basic.ack` or `basic.nack` for `tag` or, with `multiple`, for all tags up to it.

@@ -98,6 +98,33 @@ impl Fixture {
 }
 
 #[test]
+fn timeouts_begin_when_a_slow_upload_has_ended() {
+    let mut fixture = Fixture::new(100, 1);
+    // The third window requests a channel, behind the messages of the others.
+    (1..=3).for_each(|id| fixture.publish(id, None));
+    for second in 1..=20 {
+        fixture.0.on_write(Duration::from_secs(second), second);
+        fixture.tick(second);
+    }
+    assert_eq!(fixture.verdicts(), []);
+    let (end, late) = (fixture.1.end(), Duration::from_secs(27));
+    fixture.0.on_write(Duration::from_secs(21), end);
+    fixture.0.on_write(late, end + 1000);
+    assert!(fixture.0.check_timeouts(late, &mut fixture.1).is_some(), "later bytes do not count");
+    let ends: Vec<_> = fixture.0.results.drain(..).map(|result| result.end).collect();
+    assert_eq!(ends, [WindowEnd::Overdue, WindowEnd::Overdue]);
+}
+
+#[test]
+fn an_upload_that_stops_times_out() {
+    let mut fixture = Fixture::new(100, 0);
+    fixture.publish(1, None);
+    fixture.0.on_write(Duration::from_secs(1), 1);
+    fixture.tick(7);
+    assert_eq!(fixture.0.next_result().map(|result| result.end), Some(WindowEnd::Overdue));
+}
+
+#[test]
 fn extra_lanes_open_on_demand_within_both_limits() {
     for (channel_max, extra, expected) in [(100, 0, 2), (100, 2, 4), (100, 24, 6), (9, 24, 3), (2, 24, 2)] {
         let mut fixture = Fixture::new(channel_max, extra);
