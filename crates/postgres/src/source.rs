@@ -22,6 +22,9 @@ pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comment
 pub use polling::lease::check_captured_numbers;
 pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
+pub use wal::slot_stream::Replaced;
+pub use wal::streamed::definitions::{Obstacle, streaming_obstacle};
+pub use wal::streamed::statuses::have_transactions_ended;
 pub(crate) use wal::unsendable::check_not_blocked;
 pub use wal::unsendable::{end_of_undecodable_wal, lock_slot, unlock_slot, unsendable_lock};
 pub use wal::walsender::Protocol;

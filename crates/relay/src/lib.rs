@@ -59,7 +59,7 @@ pub mod internal {
     pub use crate::context::{EventSummary, SentRow, StuckEvent, TracedEvent};
     pub use crate::mapping::{EventRow, Item, KeyColumns, ReplayOrigin, RowKey};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
-    pub use crate::pgoutput::{AssembleError, Assembler, Committed, EventTables, Question};
+    pub use crate::pgoutput::{AssembleError, Assembler, Committed, Question};
     pub use crate::quarantine::waiting::WaitingStats;
     pub use crate::shell::{Quotes, ShellCommand, is_hidden};
 }

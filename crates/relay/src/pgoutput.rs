@@ -5,7 +5,7 @@ mod decode;
 mod frame;
 mod lsn;
 
-pub use assemble::{AssembleError, Assembler, Committed, EventTables, Question};
+pub use assemble::{AssembleError, Assembler, Committed, Question};
 pub use decode::DecodeError;
 pub(crate) use decode::{Decoded, RelationMessage, Value, decode};
 pub use frame::Frame;

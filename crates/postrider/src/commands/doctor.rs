@@ -13,6 +13,7 @@ mod postgres;
 mod queues;
 mod rabbitmq;
 mod routing;
+mod streaming;
 mod versions;
 
 use std::process::ExitCode;

@@ -25,21 +25,13 @@ use held::{Change, OpenTransactions};
 /// After an error, discard the assembler, and read on with protocol 1 from the last transaction that it has returned.
 #[derive(Debug)]
 pub struct Assembler {
-    tables: EventTables,
+    /// The OIDs of the tables that a block may contain.
+    tables: Vec<u32>,
     open: OpenTransactions,
     /// The transaction whose block is being received.
     block: Option<u32>,
     relations: BTreeMap<u32, Relation>,
     ready: VecDeque<Change>,
-}
-
-/// The tables whose inserts the relay reads. A table belongs to them if it is in either list.
-#[derive(Clone, Debug, Default)]
-pub struct EventTables {
-    /// The OIDs of the tables that the relay follows under any name.
-    pub oids: Vec<u32>,
-    /// Pairs of a schema and a table name.
-    pub names: Vec<(String, String)>,
 }
 
 /// The server has one cached description of each table, and sends it again after it has changed. A row therefore has the
@@ -49,7 +41,6 @@ struct Relation {
     latest: Bytes,
     /// The relation message that was returned last.
     returned: Bytes,
-    has_events: bool,
 }
 
 /// What the stream does not establish, so that the caller has to ask the server.
@@ -59,17 +50,14 @@ pub enum Question {
     ///
     /// The abort messages do not tell, because the server can omit that of a subtransaction which it has read back from disk.
     RolledBack(Committed),
-    /// Has an outbox table been altered since this transaction began? If so, the caller must continue with protocol 1.
+    /// A block of this transaction begins. Has a definition of the tables changed since the transaction began? If so, the
+    /// caller must continue with protocol 1.
+    DefinitionsChanged(u32),
+    /// The memory is full. Which of the [open transactions](Assembler::open_transactions) have been rolled back? Pass the
+    /// answer to [`Assembler::make_room`].
     ///
-    /// When the server finds that it is streaming a savepoint that has been rolled back, it discards the rest of the block,
-    /// including its notes of other sessions' DDL. It then omits new columns, and the rows of newly attached partitions.
-    TablesAltered {
-        /// The transaction whose block is beginning.
-        xid: u32,
-        /// Whether this is its first block after a rollback. The question is repeated for the later blocks, because a commit
-        /// that waits for a synchronous standby becomes visible late.
-        is_first: bool,
-    },
+    /// A transaction that a crash has ended gets no abort message.
+    Abandoned,
 }
 
 /// A streamed transaction whose commit has arrived.
@@ -95,8 +83,14 @@ impl Committed {
 /// Why the stream has to be read with protocol 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AssembleError {
-    /// The transaction has committed, but its changes were dropped to stay within the limit, or its first block is missing.
-    #[error("the relay could not hold the events of transaction {0} until its commit")]
+    /// The transactions that may still commit exceed the limit.
+    #[error("the relay cannot hold the events of the open transactions until their commit")]
+    Overflow,
+    /// A block contains the table with this OID, which has been in the publication for some time.
+    #[error("the publication has included another table, with the OID {0}")]
+    OtherTable(u32),
+    /// The transaction has committed, but its first block is missing.
+    #[error("the relay does not have the beginning of transaction {0}")]
     NotHeld(u32),
     /// A message of this type is not allowed at this point of the stream.
     #[error("the server has sent an unexpected message of type {0:?}")]
@@ -107,8 +101,8 @@ pub enum AssembleError {
 }
 
 impl Assembler {
-    /// Creates an assembler that holds at most `bytes_max` for all open transactions together.
-    pub fn new(tables: EventTables, bytes_max: usize) -> Self {
+    /// Creates an assembler for the tables with these OIDs. It holds at most `bytes_max` for all open transactions together.
+    pub fn new(tables: Vec<u32>, bytes_max: usize) -> Self {
         Self {
             tables,
             open: OpenTransactions::new(bytes_max),
@@ -123,6 +117,11 @@ impl Assembler {
         self.block.is_some()
     }
 
+    /// The ids of the transactions that are being held.
+    pub fn open_transactions(&self) -> Vec<u32> {
+        self.open.xids().collect()
+    }
+
     /// Handles one pgoutput message.
     pub fn on_message(&mut self, message: Bytes) -> Result<Option<Question>, AssembleError> {
         let mut reader = Reader::new(&message);
@@ -133,22 +132,23 @@ impl Assembler {
                     return Err(AssembleError::Unexpected('S'));
                 }
                 self.block = Some(xid);
-                let earlier_blocks = self.open.count_block(xid);
-                return Ok(
-                    earlier_blocks.map(|blocks| Question::TablesAltered { xid, is_first: blocks == 0 })
-                );
+                return Ok(Some(Question::DefinitionsChanged(xid)));
             }
             (Some(_), b'E') => self.block = None,
-            (None, b'A') => match (reader.u32("transaction id")?, reader.u32("subtransaction id")?) {
-                (xid, aborted) if xid == aborted => drop(self.open.remove(xid)),
-                (xid, _) => self.open.note_rollback(xid),
-            },
+            // This message only frees memory, because the server can omit it.
+            (None, b'A') => {
+                let xid = reader.u32("transaction id")?;
+                if reader.u32("subtransaction id")? == xid {
+                    self.open.remove(xid);
+                }
+            }
             (None, b'c') => return self.on_commit(reader),
             // The relay does not use a transaction's origin.
             (Some(_), b'O') => {}
             (Some(xid), kind @ (b'R' | b'Y' | b'I' | b'U' | b'D' | b'T' | b'M')) => {
                 let subtransaction = Some(reader.u32("transaction id")?).filter(|own| *own != xid);
                 self.on_streamed_change(xid, subtransaction, kind, reader.rest())?;
+                return Ok(self.open.is_over_limit().then_some(Question::Abandoned));
             }
             (Some(_), kind) | (None, kind @ b'E') => return Err(AssembleError::Unexpected(kind.into())),
             (None, b'R') => {
@@ -156,7 +156,7 @@ impl Assembler {
                 self.ready.push_back(Change::new(message));
             }
             (None, b'I') => {
-                let relation = self.relation_of(reader.rest()).map(|relation| relation.latest.clone());
+                let relation = self.latest_relation(reader.rest());
                 self.ready.push_back(Change { relation, ..Change::new(message) });
             }
             (None, _) => self.ready.push_back(Change::new(message)),
@@ -171,6 +171,14 @@ impl Assembler {
         self.ready = changes;
     }
 
+    /// Forgets the transactions in `rolled_back`. Fails if the others still exceed the limit.
+    pub fn make_room(&mut self, rolled_back: &BTreeSet<u32>) -> Result<(), AssembleError> {
+        for xid in rolled_back {
+            self.open.remove(*xid);
+        }
+        if self.open.is_over_limit() { Err(AssembleError::Overflow) } else { Ok(()) }
+    }
+
     /// Returns the next message of protocol 1.
     pub fn next_message(&mut self) -> Option<Bytes> {
         let change = self.ready.front_mut()?;
@@ -180,10 +188,6 @@ impl Assembler {
         {
             relation.returned = needed.clone();
             return Some(needed);
-        }
-        if change.repeats > 0 {
-            change.repeats -= 1;
-            return Some(change.message.clone());
         }
         self.ready.pop_front().map(|change| change.message)
     }
@@ -195,24 +199,21 @@ impl Assembler {
         subtransaction: Option<u32>,
         kind: u8,
         body: &[u8],
-    ) -> Result<(), DecodeError> {
-        let whole = || Bytes::from([&[kind], body].concat());
+    ) -> Result<(), AssembleError> {
+        let message = Bytes::from([&[kind], body].concat());
         match kind {
-            b'R' => return self.describe(whole()).map(drop),
-            // The base type of an OID never changes, so this message need not wait for a commit.
-            b'Y' => self.ready.push_back(Change::new(whole())),
-            _ => {
-                let table = self.relation_of(body).filter(|_| kind == b'I');
-                let relation = table.map(|table| table.latest.clone());
-                if matches!(kind, b'U' | b'D') || table.is_some_and(|table| !table.has_events) {
-                    // Such a row only counts in the positions of later events, so its values are left out.
-                    let oid = Reader::new(body).bytes(4, "relation id")?;
-                    let no_values = if kind == b'D' { b"K\0\0" } else { b"N\0\0" };
-                    let row = Change::new([&[kind], oid, no_values].concat().into());
-                    self.open.count(xid, Change { relation, subtransaction, ..row });
-                } else if self.open.reserve(xid, body.len()) {
-                    self.open.push(xid, Change { relation, subtransaction, ..Change::new(whole()) });
+            // The server describes a table in each streamed transaction that has rows of it.
+            b'R' => {
+                self.describe(message)?;
+                if let Some(oid) = leading_oid(body).filter(|oid| !self.tables.contains(oid)) {
+                    return Err(AssembleError::OtherTable(oid));
                 }
+            }
+            // The base type of an OID never changes, so this message need not wait for a commit.
+            b'Y' => self.ready.push_back(Change::new(message)),
+            _ => {
+                let relation = self.latest_relation(body).filter(|_| kind == b'I');
+                self.open.push(xid, Change { message, relation, subtransaction });
             }
         }
         Ok(())
@@ -237,11 +238,7 @@ impl Assembler {
     /// Records a relation message in the format of protocol 1.
     fn describe(&mut self, message: Bytes) -> Result<&mut Relation, DecodeError> {
         let Decoded::Relation(table) = decode(&message)? else { unreachable!("the type byte is R") };
-        let has_name = |(schema, name): &(String, String)| {
-            schema.as_bytes() == table.schema && name.as_bytes() == table.name
-        };
         let relation = self.relations.entry(table.id).or_default();
-        relation.has_events = self.tables.oids.contains(&table.id) || self.tables.names.iter().any(has_name);
         // The server repeats this message often. Keeping the first copy lets all held rows share it.
         if relation.latest != message {
             relation.latest = message;
@@ -249,8 +246,9 @@ impl Assembler {
         Ok(relation)
     }
 
-    fn relation_of(&self, body: &[u8]) -> Option<&Relation> {
-        self.relations.get(&leading_oid(body)?)
+    /// The relation message that describes the row in `body`.
+    fn latest_relation(&self, body: &[u8]) -> Option<Bytes> {
+        Some(self.relations.get(&leading_oid(body)?)?.latest.clone())
     }
 }
 

@@ -62,7 +62,8 @@ pub(super) async fn read_frames(
         }
         match (content, &mut streamed) {
             (Content::Pgoutput(message), Some(streamed)) => {
-                streamed.on_message(message).await.map_err(End::Doubt)?;
+                let reads = socket.get_ref().reads;
+                streamed.on_message(message, reads).await.map_err(End::Doubt)?;
                 while let Some(message) = streamed.next_message() {
                     send(frames, decode(Content::Pgoutput(message))?).await?;
                 }

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use postrider_relay::{FollowedTable, Frame, Lsn, Watermark};
+use tokio::sync::watch;
 
 use crate::connect::admin::Admin;
 use crate::error::Error;
@@ -21,9 +22,11 @@ use crate::source::wal::diagnose::classify_error;
 use crate::source::wal::read_position::ReadPosition;
 use crate::source::wal::reader::End;
 use crate::source::wal::receiver::Receiver;
+use crate::source::wal::streamed::definitions::Obstacle;
 use crate::source::wal::visibility::VisibilityGate;
 use crate::source::wal::watchdog::StreamWatchdog;
 use crate::sql::target::RelayTarget;
+pub use replace_walsender::Replaced;
 use replace_walsender::ReplacementTask;
 
 /// The pause between two looks at the slot while the walsender is expected to change it.
@@ -57,11 +60,19 @@ pub struct SlotStream {
 
 /// What the stream needs for its SQL statements, and to start another walsender.
 struct Session {
-    admin: Admin,
+    /// The latest SQL connection that is known to work. The reader shares it.
+    connection: watch::Sender<Admin>,
     target: RelayTarget,
     report_every: Duration,
     /// The coverage at the start of the session.
     coverage: Option<Coverage>,
+    initial_obstacle: Option<Obstacle>,
+}
+
+impl Session {
+    fn admin(&self) -> Admin {
+        self.connection.borrow().clone()
+    }
 }
 
 impl SlotStream {
@@ -88,9 +99,9 @@ impl SlotStream {
         }
         Err(match self.ended.as_ref().expect("the session has ended") {
             End::Failed(error) => {
-                classify_error(&self.session.admin, &self.session.target, error, self.position.open()).await
+                classify_error(&self.session.admin(), &self.session.target, error, self.position.open()).await
             }
-            End::Doubt(doubt) => Error::Outage(doubt.0.clone()),
+            End::Doubt(doubt) => Error::Outage(doubt.cause.clone()),
         })
     }
 

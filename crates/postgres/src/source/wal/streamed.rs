@@ -1,68 +1,63 @@
 //! Runs the [`Assembler`] for streamed transactions, and answers its questions with queries.
 
+pub(crate) mod definitions;
+pub(crate) mod statuses;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use postrider_relay::internal::{Assembler, Committed, EventTables, Question};
-use tokio_postgres::Row;
-use tokio_postgres::types::Type;
+use postrider_relay::internal::{Assembler, Committed, Question};
+use tokio::sync::watch;
 
-use crate::connect::admin::{Admin, QUERY_TIMEOUT};
-use crate::connect::client::Parameter;
-use crate::connect::sqlstate::Operation;
+use crate::connect::admin::Admin;
 use crate::connect::wire::WireError;
-use crate::preflight::coverage::Coverage;
+use crate::error::Error;
 use crate::source::wal::walsender::Protocol;
-use crate::sql::target::RelayTarget;
+use definitions::{Definitions, Obstacle, Scope};
+use statuses::Statuses;
 
 /// Why the stream cannot continue with [`Protocol::Streaming`].
 #[derive(Clone, Debug)]
-pub(super) struct Doubt(pub(super) String);
+pub(super) struct Doubt {
+    pub(super) cause: String,
+    /// The streamed transactions that were open. The doubt would arise again until they have ended.
+    pub(super) transactions: Vec<u32>,
+}
 
 /// The streamed transactions of one replication connection.
 pub(super) struct StreamedTransactions {
     assembler: Assembler,
-    admin: Admin,
-    slot: String,
-    outboxes: Vec<u32>,
-}
-
-/// The OIDs of the tables that a session with this coverage follows.
-pub(super) fn followed_oids(coverage: Option<&Coverage>) -> Vec<u32> {
-    coverage.into_iter().flat_map(Coverage::followed_tables).map(|table| table.oid).collect()
+    /// The session's current SQL connection.
+    connection: watch::Sender<Admin>,
+    scope: Scope,
+    /// The definitions before the walsender started.
+    baseline: Definitions,
+    /// The latest definitions, and how many reads of the socket had preceded them.
+    latest: Option<(Definitions, u64)>,
 }
 
 impl StreamedTransactions {
-    /// Returns `None` if the protocol has no streamed transactions.
-    pub(super) fn new(
+    /// Call this before a walsender starts. Returns `None` if the protocol has no streamed transactions.
+    pub(super) async fn prepare(
         protocol: Protocol,
-        admin: &Admin,
-        target: &RelayTarget,
-        outboxes: &[u32],
-    ) -> Option<Self> {
-        let Protocol::Streaming { bytes_max } = protocol else { return None };
-        let names = target.tables_with_command().into_iter().map(|name| (name.schema, name.table)).collect();
-        Some(Self {
-            assembler: Assembler::new(EventTables { oids: outboxes.to_vec(), names }, bytes_max),
-            admin: admin.clone(),
-            slot: target.slot().to_owned(),
-            outboxes: outboxes.to_vec(),
-        })
+        connection: &watch::Sender<Admin>,
+        scope: Scope,
+    ) -> Result<Option<Self>, Obstacle> {
+        let Protocol::Streaming { bytes_max } = protocol else { return Ok(None) };
+        let admin = connection.borrow().clone();
+        let baseline = Box::pin(scope.read_baseline(&admin)).await?;
+        let assembler = Assembler::new(baseline.tables.clone(), bytes_max);
+        Ok(Some(Self { assembler, connection: connection.clone(), scope, baseline, latest: None }))
     }
 
-    /// Handles one pgoutput message. Afterwards, call [`Self::next_message`] until it returns `None`.
-    pub(super) async fn on_message(&mut self, message: Bytes) -> Result<(), Doubt> {
-        match self.assembler.on_message(message).map_err(|error| Doubt(error.to_string()))? {
-            None => {}
-            Some(Question::TablesAltered { xid, is_first }) => {
-                Box::pin(self.check_tables(xid, is_first)).await?;
-            }
-            Some(Question::RolledBack(committed)) => {
-                let rolled_back = Box::pin(self.rolled_back(&committed)).await?;
-                self.assembler.release(committed, &rolled_back);
-            }
+    /// Handles one pgoutput message, which was complete after this many `reads` of the socket. Afterwards, call
+    /// [`Self::next_message`] until it returns `None`.
+    pub(super) async fn on_message(&mut self, message: Bytes, reads: u64) -> Result<(), Doubt> {
+        match self.assembler.on_message(message) {
+            Ok(None) => Ok(()),
+            Ok(Some(question)) => Box::pin(self.answer(question, reads)).await,
+            Err(error) => Err(self.doubt(error.to_string())),
         }
-        Ok(())
     }
 
     /// Returns the next message of protocol 1.
@@ -79,7 +74,42 @@ impl StreamedTransactions {
         // Class 57 means that an operator has ended the session or the server.
         let is_decoding_error = matches!(error, WireError::Server { code, .. } if !code.starts_with("57"));
         (is_decoding_error && self.is_in_block())
-            .then(|| Doubt(format!("the server could not stream an open transaction: {error}")))
+            .then(|| self.doubt(format!("the server could not stream an open transaction: {error}")))
+    }
+
+    async fn answer(&mut self, question: Question, reads: u64) -> Result<(), Doubt> {
+        match question {
+            Question::DefinitionsChanged(xid) => self.check_definitions(xid, reads).await,
+            Question::RolledBack(committed) => {
+                let rolled_back = self.rolled_back(&committed).await?;
+                self.assembler.release(committed, &rolled_back);
+                Ok(())
+            }
+            Question::Abandoned => {
+                let rolled_back = self.statuses(&self.assembler.open_transactions()).await?.rolled_back();
+                self.assembler.make_room(&rolled_back).map_err(|error| self.doubt(error.to_string()))
+            }
+        }
+    }
+
+    /// A block has only WAL that was written before the block began. One query therefore covers all blocks that had begun to
+    /// arrive, which keeps small blocks from costing a round trip each.
+    async fn check_definitions(&mut self, xid: u32, reads: u64) -> Result<(), Doubt> {
+        let scope = &self.scope;
+        let definitions = match self.latest.take() {
+            Some((definitions, earlier_reads)) if earlier_reads == reads => definitions,
+            _ => self.ask(|admin| async move { scope.read(&admin).await }).await?,
+        };
+        if let Some(obstacle) = &definitions.obstacle {
+            return Err(self.doubt(obstacle.to_string()));
+        }
+        if !definitions.are_older_than(xid, &self.baseline) {
+            return Err(self.doubt(format!(
+                "an outbox table, its types or the publication may have been altered since transaction {xid} began"
+            )));
+        }
+        self.latest = Some((definitions, reads));
+        Ok(())
     }
 
     /// A rollback is recorded before the transaction continues. A subtransaction that is still in progress therefore belongs
@@ -87,46 +117,37 @@ impl StreamedTransactions {
     async fn rolled_back(&self, committed: &Committed) -> Result<BTreeSet<u32>, Doubt> {
         let xid = committed.xid();
         let ids: Vec<u32> = committed.subtransactions().into_iter().chain([xid]).collect();
-        let started = self.admin.0.primary.as_ref().map(|primary| primary.started.as_str());
-        let parameters: [Parameter<'_>; 2] = [(&ids, Type::OID_ARRAY), (&started, Type::TEXT)];
-        let rows = self.query(xid, include_str!("streamed/statuses.sql"), &parameters).await?;
-        let statuses =
-            rows.iter().filter_map(|row| Some((row.get("xid"), row.get::<_, Option<&str>>("status")?)));
-        let aborted = statuses.clone().filter(|(_, status)| *status == "aborted");
-        let rolled_back: BTreeSet<u32> = aborted.map(|(xid, _)| xid).collect();
-        if statuses.count() < ids.len() || rolled_back.contains(&xid) {
-            return Err(Doubt(format!(
+        let statuses = self.statuses(&ids).await?;
+        let rolled_back = statuses.rolled_back();
+        if statuses.known() < ids.len() || rolled_back.contains(&xid) {
+            return Err(self.doubt(format!(
                 "the server cannot say which savepoints of transaction {xid} were rolled back"
             )));
         }
         Ok(rolled_back)
     }
 
-    async fn check_tables(&self, xid: u32, is_first: bool) -> Result<(), Doubt> {
-        let parameters: [Parameter<'_>; 3] = [
-            (&self.slot, Type::TEXT),
-            (&self.outboxes, Type::OID_ARRAY),
-            (&is_first.then_some(xid), Type::OID),
-        ];
-        let rows = self.query(xid, include_str!("streamed/tables_altered.sql"), &parameters).await?;
-        // The first schemas do not record the OIDs.
-        if self.outboxes.is_empty() || rows.first().is_none_or(|row| row.get("is_altered")) {
-            return Err(Doubt(format!(
-                "an outbox table may have been altered during a savepoint that transaction {xid} has rolled back"
-            )));
-        }
-        Ok(())
+    async fn statuses(&self, xids: &[u32]) -> Result<Statuses, Doubt> {
+        let started = self.scope.started.as_deref();
+        self.ask(|admin| async move { Statuses::read(&admin, started, xids).await }).await
     }
 
-    async fn query(
-        &self,
-        xid: u32,
-        statement: &str,
-        parameters: &[Parameter<'_>],
-    ) -> Result<Vec<Row>, Doubt> {
-        let what = format!("check the savepoints of transaction {xid}");
-        let rows =
-            self.admin.query_within(&what, Operation::Relay, QUERY_TIMEOUT, statement, parameters).await;
-        rows.map_err(|error| Doubt(format!("failed to {error}")))
+    /// Runs a query. The connection may have died since the last check, and a new one costs far less than a fallback.
+    async fn ask<T, F>(&self, query: impl Fn(Admin) -> F) -> Result<T, Doubt>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let admin = self.connection.borrow().clone();
+        if let Ok(answer) = query(admin.clone()).await {
+            return Ok(answer);
+        }
+        let failed = |error: Error| self.doubt(format!("failed to {error}"));
+        let admin = Box::pin(Admin::connect(&admin.pinned_server())).await.map_err(failed)?;
+        self.connection.send_replace(admin.clone());
+        query(admin).await.map_err(failed)
+    }
+
+    fn doubt(&self, cause: String) -> Doubt {
+        Doubt { cause, transactions: self.assembler.open_transactions() }
     }
 }

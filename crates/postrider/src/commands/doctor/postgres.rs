@@ -63,6 +63,7 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     findings.extend(warnings(Code::UnreadSlot, unread_slots));
     if let Ok(inspection) = preflight::inspect(&admin, &target).await {
         findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, &target)));
+        findings.extend(super::streaming::check(&admin, &target, config, &inspection).await);
     }
     let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
     if has_no_error(&findings) {

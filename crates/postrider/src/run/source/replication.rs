@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::internal::preflight::tables::{Listed, Unlisted};
 use postrider_postgres::internal::setup;
+use postrider_postgres::internal::source::Replaced;
 use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{
     Admin, AdvanceTo, BackfillReader, DeliveredPosition, Error, FatalProblem, Reason, RelayTarget, Server,
@@ -122,8 +123,7 @@ enum Wakeup {
     Blocked(Unsendable),
     /// The stream must continue with protocol 1. [`State::Ending`] also hands the stream back.
     FallBack(Error, Option<Box<Reading>>),
-    /// The walsender with this pid has replaced the earlier one.
-    Replaced(i32),
+    Replaced(Replaced),
     /// The return to streaming has failed, and the earlier walsender continues.
     NotReplaced(Error),
     Event(SourceEvent),
@@ -337,7 +337,8 @@ impl EventSource for Replication {
                             return event;
                         }
                     }
-                    Ok(Wakeup::Replaced(walsender_pid)) => return self.on_replaced(walsender_pid),
+                    Ok(Wakeup::Replaced(Replaced::By(walsender_pid))) => return self.on_replaced(walsender_pid),
+                    Ok(Wakeup::Replaced(Replaced::Declined(obstacle))) => self.on_declined(&obstacle),
                     Ok(Wakeup::NotReplaced(error)) => self.on_not_replaced(&error),
                     Ok(Wakeup::Event(event)) => return event,
                     Ok(Wakeup::Finished) => return self.restart("the missing rows are sent, resuming the stream"),

@@ -17,23 +17,30 @@ fn encode(word: &str) -> Bytes {
         b'B' => [b"B", &[1; 8][..], &[3; 8], xid].concat(),
         b'c' | b'C' => [&[*kind], xid, &[0], &[1; 8], &[2; 8], &[3; 8]].concat(),
         b'R' | b'r' => [b"R", xid, oid, b"s\0t\0d\0\x01\0", text, &[0; 9]].concat(),
-        b'i' if text.is_empty() => [b"I", xid, oid, b"N\0\0"].concat(),
+        b'U' | b'D' | b'T' | b'M' | b'Y' => [&[*kind], xid, oid, text].concat(),
         b'I' | b'i' => [b"I", xid, oid, b"N\0\x01t\0\0\0\x01", text].concat(),
         _ => vec![*kind],
     })
 }
 
 fn assembler() -> Assembler {
-    Assembler::new(EventTables { oids: vec![7], names: Vec::new() }, 2000)
+    Assembler::new(vec![7], 2000)
 }
 
-/// Assembles a stream in which the subtransaction 9 was rolled back.
+/// Assembles a stream in which the transaction or subtransaction 9 was rolled back.
 fn assemble(stream: &str) -> Result<Vec<Bytes>, AssembleError> {
     let (mut assembler, mut output) = (assembler(), Vec::new());
     for word in stream.split_whitespace() {
-        if let Some(Question::RolledBack(committed)) = assembler.on_message(encode(word))? {
-            let rolled_back = &committed.subtransactions() & &BTreeSet::from([9]);
-            assembler.release(committed, &rolled_back);
+        match assembler.on_message(encode(word))? {
+            Some(Question::RolledBack(committed)) => {
+                let rolled_back = &committed.subtransactions() & &BTreeSet::from([9]);
+                assembler.release(committed, &rolled_back);
+            }
+            Some(Question::Abandoned) => {
+                let rolled_back = assembler.open_transactions().into_iter().filter(|xid| *xid == 9).collect();
+                assembler.make_room(&rolled_back)?;
+            }
+            Some(Question::DefinitionsChanged(_)) | None => {}
         }
         output.extend(std::iter::from_fn(|| assembler.next_message()));
     }
@@ -66,10 +73,17 @@ fn each_row_is_described_by_the_relation_message_that_arrived_before_it() {
 }
 
 #[test]
-fn the_largest_transaction_is_dropped_and_fails_only_at_its_commit() {
-    let stream = format!("S1 R1a {} E S2 R2a I2y I2y I2y E s1 I1x E c2", "I1x ".repeat(8));
-    check(&format!("{stream} A11"), "B2 R.a I.y I.y I.y C");
-    assert_eq!(assemble(&format!("{stream} c1")), Err(AssembleError::NotHeld(1)));
+fn an_overflow_is_reported_before_the_commit() {
+    let first = format!("S1 R1a {} E", "I1x ".repeat(8));
+    check(&first, "");
+    assert_eq!(assemble(&format!("{first} S2 {}", "I2y ".repeat(8))), Err(AssembleError::Overflow));
+}
+
+#[test]
+fn a_transaction_that_has_ended_without_an_abort_message_makes_room() {
+    let stream = format!("S9 {} E S2 {} E s9 I9x E c2", "I9x ".repeat(8), "I2y ".repeat(8));
+    check(&stream, &format!("B2 {} C", "I.y ".repeat(8)));
+    assert_eq!(assemble(&format!("{stream} c9")), Err(AssembleError::NotHeld(9)));
 }
 
 #[test]
@@ -79,23 +93,40 @@ fn finished_transactions_free_their_memory() {
 }
 
 #[test]
-fn rows_of_other_tables_are_counted_without_taking_memory() {
-    let stream = format!("S1 r1a {} R1a I1x i1y E c1", "i1y i9y ".repeat(500));
-    check(&stream, &format!("B1 r.a {} R.a I.x i. C", "i. ".repeat(500)));
+fn another_table_is_refused_only_in_a_block() {
+    check("B1 r.a i.x C", "B1 r.a i.x C");
+    assert_eq!(assemble("S1 r1a"), Err(AssembleError::OtherTable(8)));
 }
 
 #[test]
-fn every_block_after_a_rollback_asks_whether_tables_were_altered() {
+fn other_changes_keep_their_place_and_types_do_not_wait() {
+    check("S1 Y9t R1a U1u D9d D1d T1t M1m I1x E c1", "Y.t B1 U.u D.d T.t M.m R.a I.x C");
+}
+
+#[test]
+fn every_block_asks_whether_definitions_have_changed() {
     let mut assembler = assembler();
-    let asked: Vec<_> = "S1 E s1 E A19 S2 E s1 E s1"
-        .split(' ')
-        .enumerate()
-        .filter_map(|(at, word)| match assembler.on_message(encode(word)).unwrap()? {
-            Question::TablesAltered { is_first, .. } => Some((at, is_first)),
-            Question::RolledBack(_) => None,
-        })
-        .collect();
-    assert_eq!(asked, [(7, true), (9, false)]);
+    for (word, expected) in [("S1", 1), ("S2", 2), ("s1", 1)] {
+        let question = assembler.on_message(encode(word)).unwrap();
+        assert!(matches!(question, Some(Question::DefinitionsChanged(xid)) if xid == expected), "{word}");
+        assert!(assembler.is_in_block());
+        assembler.on_message(encode("E")).unwrap();
+        assert!(!assembler.is_in_block());
+    }
+    assert_eq!(assembler.open_transactions(), [1, 2]);
+}
+
+#[test]
+fn a_commit_asks_about_exactly_its_own_subtransactions() {
+    let mut assembler = assembler();
+    let words = "S2 I2x I3x I4x E S5 I6x E c2".split(' ');
+    let mut questions: Vec<_> =
+        words.filter_map(|word| assembler.on_message(encode(word)).unwrap()).collect();
+    let Some(Question::RolledBack(committed)) = questions.pop() else {
+        panic!("the commit has asked nothing")
+    };
+    assert_eq!((committed.xid(), committed.subtransactions()), (2, BTreeSet::from([3, 4])));
+    assert_eq!(assembler.next_message(), None, "nothing is returned before the answer");
 }
 
 #[test]

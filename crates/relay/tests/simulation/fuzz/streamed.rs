@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use postrider_relay::internal::{AssembleError, Assembler, EventTables, Question};
+use postrider_relay::internal::{AssembleError, Assembler, Question};
 
 use super::corpus::Corpus;
 use super::mutation::{Step, mutate_stream};
@@ -18,8 +18,8 @@ pub(crate) const OUTCOMES: [&str; 4] =
 /// Runs one input and returns its outcome.
 pub(crate) fn run(corpus: &Corpus, random: &mut fastrand::Rng) -> &'static str {
     let recording = random.choice(&corpus.recordings).expect("there are recordings");
-    let oids = recording.iter().filter_map(|message| Some(wire::described(message)?.id)).collect();
-    let tables = EventTables { oids, names: Vec::new() };
+    let tables: Vec<u32> =
+        recording.iter().filter_map(|message| Some(wire::described(message)?.id)).collect();
     let (mut messages, mut output) = (stream(recording, random), Vec::new());
     assemble(Assembler::new(tables.clone(), 1 << 20), &messages, &mut output).expect("the stream is valid");
     assert!(essentials(&output).eq(essentials(recording)), "the assembler has changed the transactions");
@@ -33,8 +33,8 @@ pub(crate) fn run(corpus: &Corpus, random: &mut fastrand::Rng) -> &'static str {
     let [assembled, not_held, unexpected, malformed] = OUTCOMES;
     match result {
         Ok(()) => assembled,
-        Err(AssembleError::NotHeld(_)) => not_held,
-        Err(AssembleError::Unexpected(_)) => unexpected,
+        Err(AssembleError::NotHeld(_) | AssembleError::Overflow) => not_held,
+        Err(AssembleError::Unexpected(_) | AssembleError::OtherTable(_)) => unexpected,
         Err(AssembleError::Malformed(_)) => malformed,
     }
 }
@@ -50,8 +50,12 @@ fn assemble(
     output: &mut Vec<Vec<u8>>,
 ) -> Result<(), AssembleError> {
     for message in messages {
-        if let Some(Question::RolledBack(committed)) = assembler.on_message(message.clone().into())? {
-            assembler.release(committed, &BTreeSet::from([u32::from_be_bytes(ROLLED_BACK)]));
+        match assembler.on_message(message.clone().into())? {
+            Some(Question::RolledBack(committed)) => {
+                assembler.release(committed, &BTreeSet::from([u32::from_be_bytes(ROLLED_BACK)]));
+            }
+            Some(Question::Abandoned) => assembler.make_room(&BTreeSet::new())?,
+            Some(Question::DefinitionsChanged(_)) | None => {}
         }
         output.extend(std::iter::from_fn(|| assembler.next_message()).map(Vec::from));
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{SlotStream, TABLES_CHANGED};
+use crate::connect::admin::Admin;
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
 
@@ -33,10 +34,10 @@ impl SlotStream {
     }
 
     /// Returns an error if the walsender has sent data and no byte has arrived for `wal_sender_timeout`. Call
-    /// it after each [`crate::Admin::check`].
+    /// it after each [`Admin::check`].
     ///
     /// Silence alone proves nothing, because a server that receives regular status updates sends no
-    /// keepalives. The check needs `pg_read_all_stats`. Without it, [`crate::Admin::check`] notices once the server
+    /// keepalives. The check needs `pg_read_all_stats`. Without it, [`Admin::check`] notices once the server
     /// ends the session.
     pub fn dead_link(&self, inspection: &Inspection) -> Option<Error> {
         let sent = inspection.slot.as_ref().and_then(|slot| slot.sent_lsn)?;
@@ -46,6 +47,12 @@ impl SlotStream {
         })
     }
 
+    /// Makes the stream use the connection of a successful check, because its own may have been lost.
+    #[doc(hidden)]
+    pub fn use_connection(&self, admin: &Admin) {
+        self.session.connection.send_replace(admin.clone());
+    }
+
     /// Adapts the session to `synchronous_standby_names`. Call it after each check, with `None` if that has failed.
     #[doc(hidden)]
     pub fn on_checked(&mut self, inspection: Option<&Inspection>) {
@@ -53,7 +60,7 @@ impl SlotStream {
             .status()
             .set_in_quorum(inspection.is_some_and(|found| found.standbys.relay_is_in_quorum()));
         if let Some(inspection) = inspection {
-            self.visibility.watch_commits(&self.session.admin, &inspection.standbys);
+            self.visibility.watch_commits(&self.session.admin(), &inspection.standbys);
         }
     }
 

@@ -11,7 +11,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::{self, relay_row};
 
-/// More frames than the sockets' buffers hold. A streamed transaction can have any number of rows that are only counted.
+/// More frames than the sockets' buffers hold.
 const DRAINED_FRAMES_MAX: usize = 500_000;
 
 impl SlotStream {
@@ -27,7 +27,7 @@ impl SlotStream {
         let last = last.map_or(Lsn(0), Watermark::lsn);
         // Only version 17 and later can migrate a slot, and only one without pending events. Consuming the WAL
         // takes milliseconds unless the stream is stalled.
-        if self.session.admin.version() >= 17
+        if self.session.admin().version() >= 17
             && !self.position.has_transactions_after(last)
             && let Ok(Some(end)) = timeout(limit / 4, self.consume_remaining_wal()).await
         {
@@ -52,7 +52,7 @@ impl SlotStream {
 
     /// Records and returns the slot's final position, or `None` while this session still holds the slot.
     async fn record_drain(&self) -> Result<Option<Lsn>, Error> {
-        let inspection = preflight::inspect(&self.session.admin, &self.session.target).await?;
+        let inspection = preflight::inspect(&self.session.admin(), &self.session.target).await?;
         let Some(facts) = &inspection.slot else { return Ok(None) };
         match facts.active_pid {
             Some(pid) if pid == self.walsender_pid() => return Ok(None),
@@ -64,13 +64,13 @@ impl SlotStream {
             // The position is recorded already, and another write would leave WAL unconsumed.
             return Ok(facts.confirmed_flush_lsn);
         }
-        preflight::record_checkpoint(&self.session.admin, &self.session.target, &inspection, true).await?;
+        preflight::record_checkpoint(&self.session.admin(), &self.session.target, &inspection, true).await?;
         self.session
-            .admin
+            .admin()
             .batch(
                 "record the drain",
                 Operation::Relay,
-                &relay_row::drained(&self.session.admin, self.session.target.slot()),
+                &relay_row::drained(&self.session.admin(), self.session.target.slot()),
             )
             .await?;
         Ok(facts.confirmed_flush_lsn)
@@ -85,7 +85,7 @@ impl SlotStream {
             // A total timeout would not work: on a slow network, the buffered frames can take arbitrarily long.
             if verify_at.take_if(|at| *at <= Instant::now()).is_some() {
                 let inspection =
-                    timeout(QUERY_TIMEOUT, preflight::inspect(&self.session.admin, &self.session.target))
+                    timeout(QUERY_TIMEOUT, preflight::inspect(&self.session.admin(), &self.session.target))
                         .await
                         .ok()?
                         .ok()?;

@@ -19,7 +19,7 @@ impl SlotStream {
     /// acknowledged every transaction received so far, and must apply a timeout.
     pub(super) async fn consume_remaining_wal(&mut self) -> Option<Lsn> {
         let inspection =
-            preflight::check(&self.session.admin, &self.session.target, Some(self.walsender_pid()))
+            preflight::check(&self.session.admin(), &self.session.target, Some(self.walsender_pid()))
                 .await
                 .ok()?;
         // A checkpoint would declare the rows of an unfinished backfill delivered.
@@ -36,9 +36,12 @@ impl SlotStream {
 
     async fn record_and_pass(&mut self, checkpoint: Option<&Checkpoint>) -> Option<Lsn> {
         let statement = record_own_commit(self.session.target.slot(), checkpoint);
-        self.session.admin.batch("record the drain", Operation::Relay, &statement).await.ok()?;
-        let position =
-            preflight::check(&self.session.admin, &self.session.target, None).await.ok()?.record?.watermark?;
+        self.session.admin().batch("record the drain", Operation::Relay, &statement).await.ok()?;
+        let position = preflight::check(&self.session.admin(), &self.session.target, None)
+            .await
+            .ok()?
+            .record?
+            .watermark?;
         loop {
             match self.next().await.ok()? {
                 Frame::Keepalive { wal_end, .. } if wal_end >= position => return Some(position),

@@ -29,7 +29,8 @@ use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
 use crate::source::wal::reader::End;
 use crate::source::wal::receiver::Receiver;
-use crate::source::wal::streamed::{StreamedTransactions, followed_oids};
+use crate::source::wal::streamed::StreamedTransactions;
+use crate::source::wal::streamed::definitions::{Obstacle, Scope};
 use crate::source::wal::walsender::{Protocol, Walsender};
 use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
@@ -44,14 +45,36 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// This is much shorter than the time that a standby relay needs to take a free slot.
 const SLOT_POLL: Duration = Duration::from_millis(2);
 
-/// The task that returns the receiver of the new walsender.
-pub(super) type ReplacementTask = JoinSet<Result<Receiver, Error>>;
+/// The task that returns the receiver of the new walsender, unless an obstacle keeps it from starting one.
+pub(super) type ReplacementTask = JoinSet<Result<Result<Receiver, Obstacle>, Error>>;
+
+/// The result of [`SlotStream::replace_walsender`].
+#[derive(Debug)]
+pub enum Replaced {
+    /// The walsender with this pid continues the session.
+    By(i32),
+    /// Streaming is not safe, so the old walsender continues.
+    Declined(Obstacle),
+}
 
 #[doc(hidden)]
 impl SlotStream {
     /// Whether the error from [`Self::next`] only means that the stream must continue with [`Protocol::AtCommit`].
     pub fn needs_fallback(&self) -> bool {
         matches!(self.ended, Some(End::Doubt(_)))
+    }
+
+    /// The transactions that must end before streaming can resume after a fallback.
+    pub fn doubtful_transactions(&self) -> Vec<u32> {
+        match &self.ended {
+            Some(End::Doubt(doubt)) => doubt.transactions.clone(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Why the session has begun with protocol 1, although streaming was requested.
+    pub fn initial_obstacle(&self) -> Option<Obstacle> {
+        self.session.initial_obstacle.clone()
     }
 
     /// The position below which every transaction has been read, unless a transaction is being received.
@@ -65,20 +88,21 @@ impl SlotStream {
     }
 
     /// Starts to replace the walsender with one that uses `protocol`. The stream must be between two transactions, and must not
-    /// be read until [`Self::replaced`] has returned. `admin` replaces the stream's SQL connection, which may be broken.
-    pub fn replace_walsender(&mut self, protocol: Protocol, admin: Option<&Admin>) {
+    /// be read until [`Self::replaced`] has returned.
+    pub fn replace_walsender(&mut self, protocol: Protocol) {
         let start = self.position_between_transactions().expect("no transaction is being received");
-        if let Some(admin) = admin {
-            self.session.admin = admin.clone();
-        }
-        let (server, target) = (self.session.admin.pinned_server(), self.session.target.clone());
-        let outboxes = followed_oids(self.session.coverage.as_ref());
-        let streamed = StreamedTransactions::new(protocol, &self.session.admin, &target, &outboxes);
+        let (admin, connection) = (self.session.admin(), self.session.connection.clone());
+        let (server, target) = (admin.pinned_server(), self.session.target.clone());
+        let scope = Scope::new(&admin, &target, self.session.coverage.as_ref(), start);
         let replacement = Replacement { server, target, old_pid: self.walsender_pid(), protocol, start };
         let (finish_old, report_every) = (self.receiver.finish(), self.session.report_every);
         self.replacement.insert(JoinSet::new()).spawn(async move {
+            let streamed = match StreamedTransactions::prepare(protocol, &connection, scope).await {
+                Ok(streamed) => streamed,
+                Err(obstacle) => return Ok(Err(obstacle)),
+            };
             let walsender = replacement.run(finish_old).await?;
-            Ok(Receiver::spawn(walsender, report_every, streamed))
+            Ok(Ok(Receiver::spawn(walsender, report_every, streamed)))
         });
     }
 
@@ -92,14 +116,17 @@ impl SlotStream {
         self.ended.is_none() && !self.receiver.status().is_finishing()
     }
 
-    /// Waits for the new walsender, and returns its pid. Cancel safe.
-    pub async fn replaced(&mut self) -> Result<i32, Error> {
+    /// Waits for the new walsender. Cancel safe.
+    pub async fn replaced(&mut self) -> Result<Replaced, Error> {
         let result = self.replacement.as_mut().expect("a replacement has started").join_next().await;
         self.replacement = None;
-        let receiver = result.and_then(Result::ok).expect("the task neither panics nor is cancelled")?;
+        let receiver = match result.and_then(Result::ok).expect("the task neither panics nor is cancelled")? {
+            Ok(receiver) => receiver,
+            Err(obstacle) => return Ok(Replaced::Declined(obstacle)),
+        };
         receiver.status().continue_reports_of(self.receiver.status());
         (self.receiver, self.ended) = (receiver, None);
-        Ok(self.walsender_pid())
+        Ok(Replaced::By(self.walsender_pid()))
     }
 }
 

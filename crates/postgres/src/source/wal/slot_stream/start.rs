@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use postrider_relay::Lsn;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{SLOT_POLL, Session, SlotStream, TABLES_CHANGED};
@@ -11,12 +12,13 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::preflight::coverage::Mode;
+use crate::preflight::coverage::{Coverage, Mode};
 use crate::preflight::{self, relay_row};
 use crate::source::wal::diagnose::classify_error;
 use crate::source::wal::read_position::ReadPosition;
 use crate::source::wal::receiver::Receiver;
-use crate::source::wal::streamed::{StreamedTransactions, followed_oids};
+use crate::source::wal::streamed::StreamedTransactions;
+use crate::source::wal::streamed::definitions::Scope;
 use crate::source::wal::visibility::VisibilityGate;
 use crate::source::wal::walsender::{Protocol, Walsender};
 use crate::source::wal::watchdog::StreamWatchdog;
@@ -40,9 +42,15 @@ impl SlotStream {
         let report_every = server_limit.map_or(report_every, |limit| report_every.min(limit / 4));
         let start =
             Some(delivered).filter(|_| inspection.slot_position().is_some_and(|slot| slot < delivered));
-        let walsender = open(admin, target, start.unwrap_or_default(), protocol).await?;
+        let connection = watch::Sender::new(admin.clone());
         let outboxes = followed_oids(inspection.coverage.as_ref());
-        let streamed = StreamedTransactions::new(protocol, admin, target, &outboxes);
+        let scope = Scope::new(admin, target, inspection.coverage.as_ref(), delivered);
+        let (protocol, streamed, initial_obstacle) =
+            match StreamedTransactions::prepare(protocol, &connection, scope).await {
+                Ok(streamed) => (protocol, streamed, None),
+                Err(obstacle) => (Protocol::AtCommit, None, Some(obstacle)),
+            };
+        let walsender = open(admin, target, start.unwrap_or_default(), protocol).await?;
         let receiver = Receiver::spawn(walsender, report_every, streamed);
         let statement = relay_row::opened(admin, &inspection);
         admin.execute("record the start", Operation::Relay, &statement, target.slot()).await?;
@@ -57,10 +65,11 @@ impl SlotStream {
             position: ReadPosition::new(delivered),
             watchdog: StreamWatchdog::new(server_limit),
             session: Session {
-                admin: admin.clone(),
+                connection,
                 target: target.clone(),
                 report_every,
                 coverage: inspection.coverage,
+                initial_obstacle,
             },
             ended: None,
             unread: VecDeque::new(),
@@ -78,7 +87,7 @@ impl SlotStream {
     /// transaction after the slot's position to be sent. If the walsender has exited, the stream will say why.
     async fn move_slot_to(&self, start: Lsn) -> Result<(), Error> {
         loop {
-            let inspection = preflight::inspect(&self.session.admin, &self.session.target).await?;
+            let inspection = preflight::inspect(&self.session.admin(), &self.session.target).await?;
             if inspection.slot_holder() != Some(self.walsender_pid())
                 || inspection.slot_position() >= Some(start)
             {
@@ -88,6 +97,11 @@ impl SlotStream {
             sleep(SLOT_POLL).await;
         }
     }
+}
+
+/// The OIDs of the tables that a session with this coverage follows.
+fn followed_oids(coverage: Option<&Coverage>) -> Vec<u32> {
+    coverage.into_iter().flat_map(Coverage::followed_tables).map(|table| table.oid).collect()
 }
 
 /// Logs in and starts the session's first walsender.

@@ -24,6 +24,8 @@ pub(super) struct CheckResult {
     allowed_skip: bool,
     /// Whether the walsender is working. This is asked only while the stream is behind.
     is_busy: Option<bool>,
+    /// The transactions that have caused a fallback had ended before the inspection.
+    have_awaited_ended: bool,
     inspection: Result<Box<Inspection>, Error>,
 }
 
@@ -42,12 +44,18 @@ impl Replication {
             (self.session_server.clone(), self.session_target.clone(), self.admin.take());
         let driver = Arc::clone(&self.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
+        let awaited = self.protocol.awaited_transactions().to_vec();
         let check = async move {
+            let mut have_awaited_ended = false;
             let mut is_busy = None;
             let inspection = async {
                 let connection = reuse_or_connect(admin.take(), &server).await?;
                 if let Some(upkeep) = upkeep {
                     upkeep.run(&connection, target.slot()).await?;
+                }
+                if !awaited.is_empty() {
+                    have_awaited_ended =
+                        source::have_transactions_ended(&connection, &awaited).await.unwrap_or(false);
                 }
                 let mut inspection = preflight::check(&connection, &target, walsender_pid).await;
                 if let (Some(_), Err(Error::Stop(problem))) = (upkeep, &inspection)
@@ -75,6 +83,7 @@ impl Replication {
                 admin,
                 allowed_skip: upkeep.is_some_and(|upkeep| upkeep.allow_skip),
                 is_busy,
+                have_awaited_ended,
                 inspection,
             }
         };
@@ -100,6 +109,9 @@ impl Replication {
     pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
         self.running_check = None;
         self.admin = result.admin;
+        if result.have_awaited_ended {
+            self.protocol.on_transactions_ended();
+        }
         if let State::Reading(reading) = &mut self.state {
             reading.stream.on_checked(result.inspection.as_deref().ok());
             self.stall.on_partial_reads(reading.stream.partial_reads());
@@ -138,6 +150,7 @@ impl Replication {
                 let Reading { stream, acks } = &mut **reading;
                 if let Some(admin) = &self.admin {
                     acks.on_checked(admin);
+                    stream.use_connection(admin);
                 }
                 self.check_failure = None;
                 let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));

@@ -249,6 +249,7 @@ impl Replication {
         self.last_frame_at = Instant::now();
         (self.state, self.backfill) = (State::Reading(Box::new(reading)), backfill);
         self.warn_about_coverage(&inspection);
+        self.explain_initial_protocol();
         self.session_server = admin.pinned_server();
         self.superseded = Some(Box::pin(admin.wait_until_superseded()));
         self.admin = Some(admin);

@@ -1,0 +1,62 @@
+-- Examines the catalog rows from which the server builds the messages of the outbox tables $3 and of postrider.command, for
+-- the slot $1 and the publication $2. The statement locks none of these tables.
+-- Returns no row if this is not the server that was started at $4.
+with recursive publication as (
+    select oid, xmin, xmax, puballtables from pg_publication where pubname = $2::text::name),
+members as (
+    select prrelid, xmin, xmax from pg_publication_rel where prpubid = (select oid from publication)),
+own (ids) as (
+    select $3::oid[] || to_regclass('postrider.command')::oid),
+tables as (
+    select oid, xmin, xmax, relkind, relispartition, relfilenode, reltype, relnamespace
+    from pg_class where oid = any ((select ids from own)::oid[])),
+columns as (
+    select atttypid, xmin, xmax from pg_attribute where attrelid = any ((select ids from own)::oid[]) and attnum > 0),
+type_ids (id) as (
+    select atttypid from columns
+    union
+    select unnest((select array[typbasetype, typelem] from pg_type where oid = id)) from type_ids),
+types as (
+    select oid, xmin, xmax, typname, typtype, typoutput from pg_type where oid = any (array(select id from type_ids))),
+-- A change that is not visible yet has already set xmax in the row that it replaces. A new column does so in pg_class.
+versions (written_by, replaced_by) as (
+    select xmin, xmax from publication
+    union all select xmin, xmax from members
+    union all select xmin, xmax from columns
+    union all select xmin, xmax from types
+    union all select xmin, xmax from pg_enum where enumtypid = any (array(select oid from types where typtype = 'e'))
+    -- GRANT also writes a table's own row, which is therefore left out while the table has its first file.
+    union all select case when relfilenode <> oid then xmin end, xmax from tables
+    -- A table's row type is renamed and moved with it.
+    union all select xmin, xmax from pg_type where oid = any (array(select reltype from tables))
+    -- A schema's name matters only if one outbox can take the name of another.
+    union all select xmin, xmax from pg_namespace
+        where oid = any (array(select relnamespace from tables)) and cardinality($3) > 1),
+-- age() counts from the next id that the server will assign, which it reads once and after the statement's snapshot.
+counter (next_xid) as (
+    select id::text::bigint + age(id::xid) from pg_snapshot_xmax(pg_current_snapshot()) id),
+slot as (
+    select catalog_xmin from pg_replication_slots where slot_name = $1::text and catalog_xmin is not null),
+writers as (
+    select distinct next_xid - age(id) as id, is_visible
+    from versions, lateral (values (written_by, true), (replaced_by, false)) writer (id, is_visible), counter, slot
+    where age(id) between 1 and age(catalog_xmin))
+select next_xid,
+    array(select oid from tables) as tables,
+    array(select id from writers) as writers,
+    array(select id from writers where is_visible or pg_xact_status(id::text::xid8) = 'aborted') as finished_writers,
+    -- PostgreSQL 14 has no pg_publication_namespace, so its rows are found through their dependency.
+    exists (select from publication where puballtables) or exists (
+        select from pg_depend where refclassid = 'pg_publication'::regclass and refobjid = (select oid from publication)
+            and classid <> 'pg_publication_rel'::regclass) as is_open_ended,
+    (select min(oid)::regclass::text from tables where relkind <> 'r' or relispartition) as partitioned_table,
+    (select min(prrelid)::regclass::text from members where prrelid not in (select oid from tables)) as other_table,
+    not ids <@ array(select prrelid from members) as lacks_table,
+    (select min(oid)::regtype::text from types where not case
+        when typtype in ('d', 'e') or typoutput = 'array_out'::regproc then true
+        when typtype = 'c' then false
+        -- These built-in types print the names of other objects.
+        when oid < 10000 then typname not like 'reg%' and typname <> 'aclitem'
+        else (select provolatile = 'i' from pg_proc where oid = typoutput) end) as other_type
+from counter, slot, own
+where (pg_postmaster_start_time()::text = $4::text) is not false
