@@ -6,6 +6,7 @@ mod partitions;
 mod publication_changes;
 mod publication_checks;
 mod slots;
+mod slow_links;
 mod streaming;
 mod table_changes;
 mod transactions;

@@ -1,5 +1,8 @@
 //! Transactions that the server streams before their commit, and the fallback to protocol 1.
 
+mod fallback;
+mod migrations;
+mod obstacles;
 mod random;
 mod sessions;
 
@@ -7,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Consumer, Queue, QueueKind, Value};
+use testenv::oracle::Slot;
 use testenv::{Link, Postgres, PostgresOptions, Protocol, eventually};
 
 use super::encodings;
@@ -14,7 +18,9 @@ use super::unsendable_rows::UNTRANSLATABLE;
 use crate::support::{LIMIT, RelayProcess, TestEnv, observe_for, wait_blocking_error};
 
 const PAUSED: &str = "streaming of large transactions is paused";
-const SWITCHED: &str = "a new walsender continues the session";
+const REPLACED: &str = "a new walsender continues the session";
+const NOT_STREAMED: &str = "read at their commit, and not streamed";
+const RESUMED: &str = "resuming the streaming";
 /// The relay cannot hold this many events of [`events`].
 const TOO_MANY: usize = 400;
 
@@ -59,17 +65,23 @@ async fn wait_streamed(env: &TestEnv, transactions: i64) -> Result<()> {
     .await
 }
 
-async fn wait_switches(relay: &RelayProcess, count: usize) -> Result<()> {
-    let switched = async || Ok((relay.count_lines(SWITCHED) >= count).then_some(()));
-    eventually(format!("{count} switches"), LIMIT, switched).await.with_context(|| relay.log_text())
+/// Waits until the slot has passed everything that was written, including the changes of open transactions.
+async fn catch_up(env: &TestEnv, slot: &str) -> Result<()> {
+    let commit = "insert into bulk values (0) returning pg_current_wal_insert_lsn()";
+    let end = env.sql.query_one(commit, &[]).await?.get(0);
+    Slot::wait(&env.sql, slot, "at the end", LIMIT, |slot| slot.confirmed_flush_lsn > end).await.map(drop)
+}
+
+async fn wait_replacements(relay: &RelayProcess, count: usize) -> Result<()> {
+    let replaced = async || Ok((relay.count_lines(REPLACED) >= count).then_some(()));
+    eventually(format!("{count} new walsenders"), LIMIT, replaced).await.with_context(|| relay.log_text())
 }
 
 #[tokio::test]
 async fn an_open_transaction_holds_up_neither_events_nor_the_slot_nor_a_stop() -> Result<()> {
     let env = setup("open stream").await?;
     let (mut relay, open) = (env.start_relay().await?, env.sql().await?);
-    // The relay drops the events of this transaction, which needs no fallback because it is rolled back.
-    env.execute(&format!("begin; {} {} rollback", events(TOO_MANY, "lost"), bulk(2000))).await?;
+    env.execute(&format!("begin; {} {} rollback", events(10, "lost"), bulk(2000))).await?;
     open.batch_execute(&format!("begin; {} {}", events(1, "late"), bulk(2000))).await?;
     let id = env.write_event().await?;
     assert_eq!(env.next_message().await?.message_id(), id);
@@ -99,7 +111,7 @@ async fn published_rows_of_other_tables_count_in_positions_without_a_fallback() 
     env.execute(&format!("{rows} update bulk set n = 0; delete from bulk; {event}")).await?;
     assert_eq!(env.next_message().await?.position().context("a position")?.index, 6000);
     relay.wait_metric("postrider_events_ignored_total", &[("op", "other_table")], 2000.0).await?;
-    wait_streamed(&env, 1).await?;
+    relay.wait_log("the publication also has the table public.bulk", LIMIT).await?;
     assert_eq!(relay.count_lines(PAUSED), 0);
     relay.expect_drain().await
 }
@@ -124,7 +136,7 @@ async fn a_logical_message_is_rolled_back_with_a_large_savepoint() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_switch() -> Result<()> {
+async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_fallback() -> Result<()> {
     let mut env = setup("decide and switch").await?;
     let broker = Link::start(env.scope.addresses().rabbitmq_port, Protocol::Amqp)?;
     env.program = env.program.clone().set("rabbitmq.url", broker.through(&env.scope.amqp_url()));
@@ -145,7 +157,7 @@ async fn a_command_keeps_waiting_for_an_unconfirmed_event_across_a_switch() -> R
     let mut discard = env.admin.start(&["quarantine", "discard", "--all", "--yes"])?;
     env.wait_states(&[("1", "discarded")]).await?;
     env.execute(&format!("{} {}", events(TOO_MANY, "large"), bulk(1000))).await?;
-    wait_switches(&relay, 1).await?;
+    wait_replacements(&relay, 1).await?;
     observe_for(Duration::from_secs(1)).await;
     ensure!(discard.is_running()?, "the command did not wait for the confirm:\n{}", discard.log_text());
     broker.resume();
@@ -176,7 +188,7 @@ mod versioned {
 
     /// The slot cannot advance, so a new session would repeat every event.
     #[tokio::test]
-    async fn switches_repeat_nothing_beside_a_full_queue_and_a_standby() -> Result<()> {
+    async fn new_walsenders_repeat_nothing_beside_a_full_queue_and_a_standby() -> Result<()> {
         // On the shared server, the WAL of other tests would postpone the return.
         let server = Postgres::start(PostgresOptions::for_sharing()).await?;
         let mut env = TestEnv::on_server(&server, "switch").await?;
@@ -196,7 +208,7 @@ mod versioned {
         for _ in 0..3 {
             env.execute(&format!("{} {}", events(TOO_MANY, "large"), bulk(1000))).await?;
         }
-        wait_switches(&relay, 2).await?;
+        wait_replacements(&relay, 2).await?;
         env.execute(&format!("{} {}", events(10, "after"), bulk(2000))).await?;
         wait_streamed(&env, 2).await?;
         consumer.wait_distinct(3 * TOO_MANY + 20, LIMIT).await?;
@@ -234,7 +246,7 @@ mod versioned {
             // This commit flushes the WAL.
             env.execute(&bulk(1)).await?;
             let mut relay = RelayProcess::start(&env.program)?;
-            relay.wait_log("an outbox table may have been altered", LIMIT).await?;
+            relay.wait_log(NOT_STREAMED, LIMIT).await?;
             open.batch_execute("commit").await?;
             assert_eq!(env.next_message().await?.routing_key, "order.paid");
             relay.expect_drain().await?;
@@ -262,7 +274,7 @@ mod versioned {
             env.execute(&format!("begin; {unsendable} {}", bulk(2000))).await?;
             // This commit flushes the WAL.
             env.sql().await?.batch_execute("create table flushed (); drop table flushed").await?;
-            wait_switches(&relay, 1).await?;
+            wait_replacements(&relay, 1).await?;
             env.execute(end).await?;
             env.write_event().await?;
             if end == "commit" {

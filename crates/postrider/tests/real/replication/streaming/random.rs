@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Delivery, Queue, QueueKind, drain};
-use testenv::oracle::Slot;
-use testenv::{Postgres, PostgresOptions};
+use testenv::{Postgres, PostgresOptions, eventually};
 
-use super::sessions::Sessions;
-use super::{PAUSED, TOO_MANY, bulk, events, stream_early, wait_streamed};
+use super::sessions::{ADD_TYPES, Sessions};
+use super::{PAUSED, TOO_MANY, bulk, catch_up, events, stream_early, wait_streamed};
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 const STEPS_PER_ROUND: u32 = 50;
@@ -18,6 +17,7 @@ async fn compare(mut options: PostgresOptions, seed: u64, rounds: u32) -> Result
     options.settings.push(("max_prepared_transactions".to_owned(), "4".to_owned()));
     let server = Postgres::start(options).await?;
     let mut env = TestEnv::on_server(&server, "streamed").await?;
+    env.execute(ADD_TYPES).await?;
     stream_early(&mut env).await?;
     // Generated ids contain the position.
     env.set("outbox.id", "");
@@ -26,12 +26,13 @@ async fn compare(mut options: PostgresOptions, seed: u64, rounds: u32) -> Result
     let reference = env.admin.clone().set("postgres.slot", &name).set("rabbitmq.exchange", &name);
     expect(&reference, "init", 0).await?;
 
+    pass_setup(&env).await?;
     roll_back_without_an_abort_message(&env).await?;
     run_rounds(&env, seed, rounds).await?;
     wait_streamed(&env, i64::from(rounds)).await?;
 
     let mut relay = RelayProcess::start(&reference.set("postgres.streaming", "false"))?;
-    catch_up(&env, &name).await?;
+    follow(&env, &name, &relay).await?;
     relay.expect_drain().await?;
     let streamed =
         format!("select stream_txns::text from pg_stat_replication_slots where slot_name = '{name}'");
@@ -48,27 +49,44 @@ async fn compare(mut options: PostgresOptions, seed: u64, rounds: u32) -> Result
     Ok(())
 }
 
+/// Waits until the slot's `catalog_xmin` has passed [`ADD_TYPES`], which would otherwise cause a fallback after each restart.
+async fn pass_setup(env: &TestEnv) -> Result<()> {
+    let mut relay = env.start_relay().await?;
+    let has_passed = "select from pg_replication_slots, pg_enum e where slot_name = $1 and age(catalog_xmin) < age(e.xmin)";
+    eventually("the slot to pass the setup", LIMIT, async || {
+        env.execute("checkpoint").await?;
+        follow(env, env.name(), &relay).await?;
+        Ok(env.sql.query_opt(has_passed, &[&env.name()]).await?.map(drop))
+    })
+    .await?;
+    relay.expect_drain().await
+}
+
 /// Each round has its own relay. Transactions stay open from one round to the next.
 async fn run_rounds(env: &TestEnv, seed: u64, rounds: u32) -> Result<()> {
     let (mut sessions, mut random) = (Sessions::connect(env, seed).await?, fastrand::Rng::with_seed(!seed));
     for round in 0..rounds {
         let mut relay = env.start_relay().await?;
-        // Once a column has changed, most rollbacks cause a fallback, which would hide other mistakes.
-        let changes_columns = round >= rounds / 2;
+        // After a migration, most large transactions cause a fallback, which would hide other mistakes.
+        let migrates = round >= rounds / 2;
         for _ in 0..STEPS_PER_ROUND {
-            sessions.step(changes_columns).await?;
+            sessions.step(migrates).await?;
         }
         sessions.unlock_outbox().await?;
-        if random.u32(..4) > 0 {
-            catch_up(env, env.name()).await.with_context(|| relay.log_text())?;
+        // Otherwise a transaction that has met a migration would keep the next relay from streaming too.
+        if migrates && random.bool() {
+            sessions.finish_all().await?;
         }
-        assert!(changes_columns || relay.count_lines("altered") == 0, "{}", relay.log_text());
+        if random.u32(..4) > 0 {
+            follow(env, env.name(), &relay).await?;
+        }
+        assert!(migrates || relay.count_lines("altered") == 0, "{}", relay.log_text());
         if random.bool() { relay.kill().await? } else { relay.expect_drain().await? }
     }
     let mut relay = env.start_relay().await?;
     sessions.finish_all().await?;
     env.execute(&format!("{} {}", events(TOO_MANY, "last"), bulk(1000))).await?;
-    catch_up(env, env.name()).await.with_context(|| relay.log_text())?;
+    follow(env, env.name(), &relay).await?;
     relay.wait_log(PAUSED, LIMIT).await?;
     relay.expect_drain().await
 }
@@ -77,22 +95,32 @@ async fn run_rounds(env: &TestEnv, seed: u64, rounds: u32) -> Result<()> {
 async fn roll_back_without_an_abort_message(env: &TestEnv) -> Result<()> {
     let (mut relay, open) = (env.start_relay().await?, env.sql().await?);
     open.batch_execute(&format!("begin; savepoint s; {} {}", events(1, "lost"), bulk(10_000))).await?;
-    catch_up(env, env.name()).await?;
+    follow(env, env.name(), &relay).await?;
     relay.expect_drain().await?;
     let mut relay = env.start_relay().await?;
     open.batch_execute(&bulk(1)).await?;
-    catch_up(env, env.name()).await?;
+    follow(env, env.name(), &relay).await?;
     open.batch_execute(&format!("rollback to s; {} commit", events(1, "kept"))).await?;
-    catch_up(env, env.name()).await?;
+    follow(env, env.name(), &relay).await?;
     assert_eq!(relay.count_lines(PAUSED), 0, "{}", relay.log_text());
     relay.expect_drain().await
 }
 
-/// Waits until the slot has passed everything that was written, including the changes of open transactions.
-async fn catch_up(env: &TestEnv, slot: &str) -> Result<()> {
-    let commit = "insert into bulk values (0) returning pg_current_wal_insert_lsn()";
-    let end = env.sql.query_one(commit, &[]).await?.get(0);
-    Slot::wait(&env.sql, slot, "at the end", LIMIT, |slot| slot.confirmed_flush_lsn > end).await.map(drop)
+/// Waits until `relay` has read everything. If it stalls, the error has its state and that of both slots and their sessions.
+async fn follow(env: &TestEnv, slot: &str, relay: &RelayProcess) -> Result<()> {
+    let Err(error) = catch_up(env, slot).await else { return Ok(()) };
+    let mut states = vec![format!("the relay of {slot}: {:?}", relay.status().await), relay.log_text()];
+    for view in [
+        "pg_replication_slots",
+        "pg_stat_replication_slots",
+        "pg_stat_replication",
+        "pg_stat_activity",
+        "postrider.relay",
+    ] {
+        let rows = env.text(&format!("select coalesce(json_agg(v)::text, '') from {view} v")).await;
+        states.push(format!("{view}: {}", rows.unwrap_or_else(|error| format!("{error:#}"))));
+    }
+    Err(error.context(states.join("\n")))
 }
 
 /// The messages of each aggregate in order of arrival. Only exact copies are left out.

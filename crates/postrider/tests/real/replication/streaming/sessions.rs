@@ -16,6 +16,27 @@ const CHANGE_COLUMN: &str = "do $$ begin
       alter table postrider.outbox add column causation_id text default 'added';
     end if; end $$";
 
+/// Gives the messages a header whose text comes from the catalog, through a domain over an enum.
+pub(super) const ADD_TYPES: &str = "create type label as enum ('first'); create domain wrapped as label;
+    alter table postrider.outbox drop column correlation_id, add column correlation_id wrapped default 'first'";
+/// Migrations that lock the outbox.
+const TABLE_MIGRATIONS: [&str; 4] = [
+    CHANGE_COLUMN,
+    CHANGE_COLUMN,
+    "alter table postrider.outbox rename traceparent to swapped; alter table postrider.outbox rename swapped to traceparent",
+    "cluster postrider.outbox using outbox_pkey",
+];
+
+/// Renames the enum's value, unless another open transaction has done so. Other sessions can write events meanwhile.
+fn rename_value(name: &str) -> String {
+    format!(
+        "do $$ begin if pg_try_advisory_xact_lock(1) then
+           execute format('alter type label rename value %L to %L',
+             (select enumlabel from pg_enum where enumtypid = 'label'::regtype), '{name}');
+         end if; end $$"
+    )
+}
+
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum OutboxLock {
     #[default]
@@ -47,14 +68,14 @@ impl Sessions {
     }
 
     /// Runs one statement in one of the sessions.
-    pub(super) async fn step(&mut self, changes_columns: bool) -> Result<()> {
+    pub(super) async fn step(&mut self, migrates: bool) -> Result<()> {
         let (at, kind) = (self.random.usize(..self.sessions.len()), self.random.u32(..100));
         if kind >= 90 || self.sessions[at].1.as_ref().is_some_and(|open| open.is_prepared) {
             return self.finish(at).await;
         }
         let lock = match kind {
             0..30 => OutboxLock::Insert,
-            30..34 if changes_columns => OutboxLock::Exclusive,
+            30..34 if migrates => OutboxLock::Exclusive,
             _ => OutboxLock::None,
         };
         match lock {
@@ -74,7 +95,10 @@ impl Sessions {
             (0, _) => events(TOO_MANY, &label),
             (1..4, _) => events(1, &label).replace("to_json(n)", &format!("to_json({LARGE_VALUE})")),
             (4..30, _) => events(self.random.usize(1..5), &label),
-            (30..34, _) if changes_columns => CHANGE_COLUMN.to_owned(),
+            (30..34, _) if migrates => {
+                TABLE_MIGRATIONS[self.random.usize(..TABLE_MIGRATIONS.len())].to_owned()
+            }
+            (40..44, _) if migrates => rename_value(&label),
             (30..38, _) => format!("insert into bulk select n, {LARGE_VALUE} from generate_series(1, 6) n"),
             (38..40, _) => bulk(5000),
             (40..60, _) => bulk(self.random.usize(..900)),
