@@ -242,6 +242,46 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_later_confirm_changes_no_result() {
+        check(3, &[('n', 1), ('A', 2)], "cnc.");
+        check(3, &[('a', 0), ('a', 0), ('a', 0)], "cuu-");
+        check(3, &[('n', 0), ('?', 0), ('A', 2)], "nuu-");
+        check(3, &[('r', 7), ('A', 2)], "uuu-");
+    }
+
+    #[test]
+    fn only_the_windows_own_tags_count() {
+        let mut batch = UnconfirmedBatch::new(window(1, 1, 3), 10, Duration::ZERO);
+        assert_eq!(batch.next_tag(), 13);
+        batch.on_confirm(Duration::ZERO, 9, true, Verdict::Confirmed);
+        batch.on_confirm(Duration::ZERO, 11, true, Verdict::Nacked);
+        assert!(!batch.is_complete() && !batch.all_nacked());
+        batch.on_confirm(Duration::ZERO, 12, false, Verdict::Nacked);
+        assert!(batch.is_complete() && batch.all_nacked());
+    }
+
+    #[test]
+    fn an_unidentified_return_ends_the_window_like_a_closed_channel() {
+        let mut batch = UnconfirmedBatch::new(window(1, 1, 2), 1, Duration::ZERO);
+        batch.on_return(Duration::ZERO, 312, None);
+        batch.on_confirm(Duration::ZERO, 2, true, Verdict::Confirmed);
+        assert!(matches!(batch.result(WindowEnd::Complete).end, WindowEnd::ChannelClosed { code: 312, .. }));
+    }
+
+    /// If a message were left out, the confirm of the next one would count for it.
+    #[test]
+    fn a_full_buffer_postpones_messages_and_omits_none() {
+        let batch = || UnconfirmedBatch::new(window(1, 1, 3), 1, Duration::ZERO);
+        let (mut whole, mut parts, mut interrupted) = (Frames::default(), Frames::default(), batch());
+        assert!(batch().write(&mut whole, 1, 4096, usize::MAX));
+        for (room, is_finished) in [(0, false), (1, false), (1, false), (1, true)] {
+            let enough = parts.bytes.len() + room;
+            assert_eq!(interrupted.write(&mut parts, 1, 4096, enough), is_finished);
+        }
+        assert_eq!(parts.bytes, whole.bytes);
+    }
+
+    #[test]
     fn bodies_are_split_at_the_frame_size() {
         let (mut batch, mut out) =
             (UnconfirmedBatch::new(window(1, 1, 1), 1, Duration::ZERO), Frames::default());

@@ -323,6 +323,16 @@ mod tests {
     }
 
     #[test]
+    fn a_new_session_does_not_report_what_an_earlier_one_has_verified() {
+        let mut reporter = AckReporter::new(SECOND);
+        let id = check(&mut reporter, START, progress(10, 1));
+        reporter.on_check(START, id, CheckOutcome::Sound);
+        reporter.reset(SECOND);
+        assert_ne!(check(&mut reporter, SECOND, Progress::default()), id);
+        assert_eq!(reporter.reported(), Progress::default());
+    }
+
+    #[test]
     fn a_position_is_reported_only_once() {
         let mut reporter = AckReporter::new(SECOND);
         for (now, events, expected) in [(START, 1, report(10)), (SECOND, 2, None)] {

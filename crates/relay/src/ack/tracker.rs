@@ -368,6 +368,32 @@ mod tests {
     }
 
     #[test]
+    fn a_new_session_inherits_no_position_and_no_transaction() {
+        let mut tracker = AckTracker::default();
+        tracker.keepalive(Lsn(5));
+        tracker.begin(Duration::ZERO, Lsn(10), 0).unwrap();
+        tracker.track().unwrap();
+        tracker.reset();
+        assert_eq!((tracker.progress(), tracker.read()), (Progress::default(), Lsn(0)));
+        assert_eq!((tracker.open(), tracker.pending()), (None, 0));
+    }
+
+    #[test]
+    fn reading_advances_past_a_pending_event_and_the_watermark_does_not() {
+        let mut tracker = AckTracker::default();
+        tracker.begin(Duration::ZERO, Lsn(10), 0).unwrap();
+        let ack = tracker.track().unwrap();
+        assert!(tracker.is_open(&ack) && !tracker.is_open_partly_published());
+        tracker.mark_open_partly_published();
+        assert!(tracker.is_open_partly_published());
+        tracker.commit(Lsn(10), Lsn(11)).unwrap();
+        assert!(!tracker.is_open(&ack) && !tracker.is_open_partly_published());
+        assert_eq!(tracker.read(), Lsn(11));
+        tracker.keepalive(Lsn(20));
+        assert_eq!((tracker.read(), tracker.progress().watermark), (Lsn(20), None));
+    }
+
+    #[test]
     fn frames_out_of_order_are_protocol_errors() {
         let mut tracker = AckTracker::default();
         assert_eq!(tracker.track(), Err(ProtocolError::Outside("a row change")));
