@@ -68,7 +68,7 @@ fn insert_events(table: &str, events: u32) -> String {
 }
 
 /// The jobs grow with `scale`, which is the number of events in the default workload.
-fn jobs(scale: u32) -> [Job; 6] {
+fn jobs(scale: u32) -> [Job; 7] {
     let [loops, events, small, altered, large] =
         [3, 10, 30, 60, 90].map(|factor| scale.saturating_mul(factor));
     let job = |title: &str, rows, statement| Job {
@@ -91,6 +91,8 @@ fn jobs(scale: u32) -> [Job; 6] {
         Job { existing_rows: altered, ..job("change a column's type in N rows", altered, alter) },
         job("N inserts with exception blocks", loops, exceptions),
         Job { events, ..job("insert N events", events, String::new()) },
+        // At the default scale, the relay cannot hold these events, and finds that out only at the end.
+        Job { events: scale, ..job("overflow after N inserts", small, insert_rows(small)) },
     ]
 }
 
@@ -101,8 +103,10 @@ pub(super) async fn measure(
     mut debezium: Option<&Comparison>,
     selects: impl Fn(&str) -> bool,
 ) -> Result<()> {
-    println!("\n| job | reader | job, s | wait, s | database CPU, s | spill files, MB | peak RSS, MiB |");
-    println!("| --- | --- | --- | --- | --- | --- | --- |");
+    println!(
+        "\n| job | reader | job, s | first event, s | wait, s | database CPU, s | spill files, MB | peak RSS, MiB |"
+    );
+    println!("| --- | --- | --- | --- | --- | --- | --- | --- |");
     for job in jobs(scale).iter().filter(|job| selects(&job.title)) {
         let readers = [Reader::Wal { streaming: true }, Reader::Wal { streaming: false }, Reader::Polling];
         for reader in readers.into_iter().chain(debezium.take().map(Reader::Debezium)) {
@@ -164,10 +168,14 @@ async fn observe(env: &BenchEnv, job: &Job, outbox: &str, reader_pid: u32, depth
             .await?;
         application.batch_execute(&insert_events(outbox, 1)).await?;
         let committed = Instant::now();
-        depth.reach_patiently(job.events + 2, WAIT_MAX).await?;
-        anyhow::Ok([committed - started, committed.elapsed()])
+        depth.reach_patiently(2, WAIT_MAX).await?;
+        let first = committed.elapsed();
+        if job.events > 0 {
+            depth.reach_patiently(job.events + 2, WAIT_MAX).await?;
+        }
+        anyhow::Ok([committed - started, first, committed.elapsed()])
     });
-    let [took, waited] = loop {
+    let [took, first, waited] = loop {
         let finished = timeout(SAMPLE_EVERY, &mut work).await;
         after.update(SessionCpu::read(&monitor, NAME).await?);
         if let Ok(times) = finished {
@@ -175,7 +183,8 @@ async fn observe(env: &BenchEnv, job: &Job, outbox: &str, reader_pid: u32, depth
         }
     };
     let (cpu, rss) = (after.since(&before).as_secs_f64(), Usage::of(reader_pid)?.peak_rss_bytes >> 20);
-    Ok(format!("{took:.1} | {waited:.2} | {cpu:.1} | {} | {rss}", spilled_bytes(&monitor).await? / 1_000_000))
+    let spilled = spilled_bytes(&monitor).await? / 1_000_000;
+    Ok(format!("{took:.1} | {first:.2} | {waited:.2} | {cpu:.1} | {spilled} | {rss}"))
 }
 
 async fn spilled_bytes(sql: &Sql) -> Result<i64> {
