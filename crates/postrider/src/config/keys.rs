@@ -83,7 +83,7 @@ const POSTGRES: &[Key] = &[
         Bool,
         Is("true"),
         "Receive large transactions while they are open, so that they do not delay other events. Consumers get \
-         the same messages either way. It has no effect with polling or with `outbox.message_prefix`.",
+         the same messages either way. It has no effect with polling, and `doctor` says if anything else prevents it.",
     ),
 ];
 
@@ -382,7 +382,7 @@ const RABBITMQ: &[Key] = &[
         "confirm_timeout_ms",
         Integer { min: 100, max: 3_600_000 },
         Is("30000"),
-        "How long to wait for a publisher confirm before publishing the event again.",
+        "How long to wait for a publisher confirm before publishing the event again. It begins when the upload has ended or stalled.",
     ),
     key(
         "heartbeat_s",
