@@ -4,10 +4,12 @@ pub(crate) mod definitions;
 pub(crate) mod statuses;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use postrider_relay::internal::{Assembler, Committed, Question};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::connect::admin::Admin;
 use crate::connect::wire::WireError;
@@ -15,6 +17,9 @@ use crate::error::Error;
 use crate::source::wal::walsender::Protocol;
 use definitions::{Definitions, Obstacle, Scope};
 use statuses::Statuses;
+
+/// A question is repeated after these pauses, which cost far less than a fallback.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(800)];
 
 /// Why the stream cannot continue with [`Protocol::Streaming`].
 #[derive(Clone, Debug)]
@@ -132,19 +137,34 @@ impl StreamedTransactions {
         self.ask(|admin| async move { Statuses::read(&admin, started, xids).await }).await
     }
 
-    /// Runs a query. The connection may have died since the last check, and a new one costs far less than a fallback.
     async fn ask<T, F>(&self, query: impl Fn(Admin) -> F) -> Result<T, Doubt>
     where
         F: Future<Output = Result<T, Error>>,
     {
+        for pause in RETRY_PAUSES {
+            if let Ok(answer) = self.ask_once(&query).await {
+                return Ok(answer);
+            }
+            sleep(pause).await;
+        }
+        self.ask_once(&query).await.map_err(|error| self.doubt(format!("failed to {error}")))
+    }
+
+    /// Uses a new connection if the session's has died since the last check, or is in a transaction. `age()` would then count
+    /// from an old transaction id.
+    async fn ask_once<T, F>(&self, query: &impl Fn(Admin) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
         let admin = self.connection.borrow().clone();
-        if let Ok(answer) = query(admin.clone()).await {
+        if !admin.0.client.is_in_transaction()
+            && let Ok(answer) = query(admin.clone()).await
+        {
             return Ok(answer);
         }
-        let failed = |error: Error| self.doubt(format!("failed to {error}"));
-        let admin = Box::pin(Admin::connect(&admin.pinned_server())).await.map_err(failed)?;
+        let admin = Box::pin(Admin::connect(&admin.pinned_server())).await?;
         self.connection.send_replace(admin.clone());
-        query(admin).await.map_err(failed)
+        query(admin).await
     }
 
     fn doubt(&self, cause: String) -> Doubt {

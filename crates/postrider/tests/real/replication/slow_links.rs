@@ -5,13 +5,17 @@ use testenv::{Link, Protocol};
 
 use crate::support::{RelayProcess, TestEnv};
 
-/// Takes twelve seconds at [`BYTES_PER_SECOND`], which is longer than the timeouts in these tests.
-const LARGE_EVENT: &str = "select postrider.emit('order', '1', 'large', to_json(repeat('x', 12000000)))";
-const BYTES_PER_SECOND: u32 = 1_000_000;
-
-async fn expect_one_delivery(env: &TestEnv, relay: &mut RelayProcess, link: &Link) -> Result<()> {
-    link.rate(Some(BYTES_PER_SECOND));
-    env.execute(LARGE_EVENT).await?;
+/// Sends an event that takes twelve seconds, which is longer than the timeouts in these tests.
+async fn expect_one_delivery(
+    env: &TestEnv,
+    relay: &mut RelayProcess,
+    link: &Link,
+    bytes_per_second: u32,
+) -> Result<()> {
+    link.rate(Some(bytes_per_second));
+    let length = 12 * bytes_per_second;
+    env.execute(&format!("select postrider.emit('order', '1', 'large', to_json(repeat('x', {length})))"))
+        .await?;
     assert_eq!(env.next_message().await.with_context(|| relay.log_text())?.routing_key, "order.large");
     env.wait_acknowledged().await.with_context(|| relay.log_text())?;
     relay.expect_drain().await?;
@@ -30,7 +34,7 @@ mod extended {
         env.program = env.program.clone().set("postgres.url", link.through(&env.scope.admin_url()));
         env.execute(&format!("alter database {} set wal_sender_timeout = '4s'", env.name())).await?;
         let mut relay = env.start_relay().await?;
-        expect_one_delivery(&env, &mut relay, &link).await?;
+        expect_one_delivery(&env, &mut relay, &link, 100_000).await?;
         assert_eq!(relay.count_lines("but nothing arrived after"), 0, "{}", relay.log_text());
         Ok(())
     }
@@ -42,6 +46,6 @@ mod extended {
         env.program = env.program.clone().set("rabbitmq.url", link.through(&env.scope.amqp_url()));
         env.set("rabbitmq.confirm_timeout_ms", "8000");
         let mut relay = env.start_relay().await?;
-        expect_one_delivery(&env, &mut relay, &link).await
+        expect_one_delivery(&env, &mut relay, &link, 500_000).await
     }
 }

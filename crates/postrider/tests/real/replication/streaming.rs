@@ -42,6 +42,15 @@ async fn setup(test: &str) -> Result<TestEnv> {
     Ok(env)
 }
 
+/// For a test that counts pauses or waits for their end. The server can also stream the catalog changes of other databases,
+/// as empty blocks, and their WAL postpones the return.
+async fn setup_alone(test: &str) -> Result<(Postgres, TestEnv)> {
+    let server = Postgres::start(PostgresOptions::for_sharing()).await?;
+    let mut env = TestEnv::on_server(&server, test).await?;
+    stream_early(&mut env).await?;
+    Ok((server, env))
+}
+
 fn events(count: usize, event_type: &str) -> String {
     format!(
         "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -79,7 +88,7 @@ async fn wait_replacements(relay: &RelayProcess, count: usize) -> Result<()> {
 
 #[tokio::test]
 async fn an_open_transaction_holds_up_neither_events_nor_the_slot_nor_a_stop() -> Result<()> {
-    let env = setup("open stream").await?;
+    let (_server, env) = setup_alone("open stream").await?;
     let (mut relay, open) = (env.start_relay().await?, env.sql().await?);
     env.execute(&format!("begin; {} {} rollback", events(10, "lost"), bulk(2000))).await?;
     open.batch_execute(&format!("begin; {} {}", events(1, "late"), bulk(2000))).await?;
@@ -189,10 +198,7 @@ mod versioned {
     /// The slot cannot advance, so a new session would repeat every event.
     #[tokio::test]
     async fn new_walsenders_repeat_nothing_beside_a_full_queue_and_a_standby() -> Result<()> {
-        // On the shared server, the WAL of other tests would postpone the return.
-        let server = Postgres::start(PostgresOptions::for_sharing()).await?;
-        let mut env = TestEnv::on_server(&server, "switch").await?;
-        stream_early(&mut env).await?;
+        let (_server, env) = setup_alone("replacement").await?;
         let rejects =
             [("x-max-length", Value::Long(0)), ("x-overflow", Value::Text("reject-publish".into()))];
         let full = env.scope.named("full");

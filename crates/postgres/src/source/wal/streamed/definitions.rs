@@ -34,7 +34,7 @@ pub enum Obstacle {
     #[error("the publication also has the table {0}")]
     OtherTable(String),
     /// The slot may still have events of that table.
-    #[error("one of the relay's tables has left the publication")]
+    #[error("an outbox table has left the publication")]
     MissingTable,
     /// The text of its values depends on catalog rows that are not examined.
     #[error("an outbox column uses the type {0}")]
@@ -121,7 +121,7 @@ pub async fn streaming_obstacle(
 #[derive(Default)]
 pub(super) struct Definitions {
     pub(super) obstacle: Option<Obstacle>,
-    /// The OIDs of the outboxes and of `postrider.command`.
+    /// The OIDs of the published tables.
     pub(super) tables: Vec<u32>,
     /// The transactions that have written one of the rows, or have begun to replace it. Those below the slot's `catalog_xmin`
     /// are left out, because they had ended before the first change of any transaction that the slot has yet to pass.

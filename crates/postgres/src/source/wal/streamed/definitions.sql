@@ -1,6 +1,6 @@
 -- Examines the catalog rows from which the server builds the messages of the outbox tables $3 and of postrider.command, for
 -- the slot $1 and the publication $2. The statement locks none of these tables.
--- Returns no row if this is not the server that was started at $4.
+-- Returns no row if this is not the server that was started at $4, or in a transaction with an id, from which age() would count.
 with recursive publication as (
     select oid, xmin, xmax, puballtables from pg_publication where pubname = $2::text::name),
 members as (
@@ -42,7 +42,7 @@ writers as (
     from versions, lateral (values (written_by, true), (replaced_by, false)) writer (id, is_visible), counter, slot
     where age(id) between 1 and age(catalog_xmin))
 select next_xid,
-    array(select oid from tables) as tables,
+    array(select prrelid from members) as tables,
     array(select id from writers) as writers,
     array(select id from writers where is_visible or pg_xact_status(id::text::xid8) = 'aborted') as finished_writers,
     -- PostgreSQL 14 has no pg_publication_namespace, so its rows are found through their dependency.
@@ -51,12 +51,12 @@ select next_xid,
             and classid <> 'pg_publication_rel'::regclass) as is_open_ended,
     (select min(oid)::regclass::text from tables where relkind <> 'r' or relispartition) as partitioned_table,
     (select min(prrelid)::regclass::text from members where prrelid not in (select oid from tables)) as other_table,
-    not ids <@ array(select prrelid from members) as lacks_table,
+    not $3 <@ array(select prrelid from members) as lacks_table,
     (select min(oid)::regtype::text from types where not case
         when typtype in ('d', 'e') or typoutput = 'array_out'::regproc then true
         when typtype = 'c' then false
         -- These built-in types print the names of other objects.
         when oid < 10000 then typname not like 'reg%' and typname <> 'aclitem'
         else (select provolatile = 'i' from pg_proc where oid = typoutput) end) as other_type
-from counter, slot, own
-where (pg_postmaster_start_time()::text = $4::text) is not false
+from counter, slot
+where (pg_postmaster_start_time()::text = $4::text) is not false and pg_current_xact_id_if_assigned() is null

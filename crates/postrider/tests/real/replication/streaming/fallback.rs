@@ -4,20 +4,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use testenv::consumer::Consumer;
-use testenv::{Postgres, PostgresOptions};
 
 use super::{
-    PAUSED, REPLACED, RESUMED, TOO_MANY, bulk, catch_up, events, setup, stream_early, wait_replacements,
+    PAUSED, REPLACED, RESUMED, TOO_MANY, bulk, catch_up, events, setup_alone, wait_replacements,
     wait_streamed,
 };
-use crate::support::{LIMIT, TestEnv, observe_for};
+use crate::support::{LIMIT, observe_for};
 
 #[tokio::test]
 async fn an_overflow_falls_back_before_the_commit_and_returns_only_after_it() -> Result<()> {
-    // On the shared server, the WAL of other tests would postpone the return.
-    let server = Postgres::start(PostgresOptions::for_sharing()).await?;
-    let mut env = TestEnv::on_server(&server, "early fallback").await?;
-    stream_early(&mut env).await?;
+    let (_server, env) = setup_alone("early fallback").await?;
     let (mut relay, consumer) = (env.start_relay().await?, Consumer::start(&env.queue).await?);
     let job = env.sql().await?;
     job.batch_execute(&format!("begin; {} {}", events(TOO_MANY, "large"), bulk(1000))).await?;
@@ -36,7 +32,7 @@ async fn an_overflow_falls_back_before_the_commit_and_returns_only_after_it() ->
 
 #[tokio::test]
 async fn savepoints_cause_no_fallback_after_the_sql_connection_was_lost() -> Result<()> {
-    let env = setup("lost connection").await?;
+    let (_server, env) = setup_alone("lost connection").await?;
     let (mut relay, job) = (env.start_relay().await?, env.sql().await?);
     let terminate = "select pg_terminate_backend(pid, 60000) from pg_stat_activity
         where datname = current_database() and usename = 'postrider_relay' and backend_type = 'client backend'";

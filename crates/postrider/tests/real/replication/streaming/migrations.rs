@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 
-use super::{PAUSED, bulk, catch_up, events, setup, wait_streamed};
+use super::{PAUSED, bulk, catch_up, events, setup_alone, stream_early, wait_streamed};
 use crate::support::{LIMIT, TestEnv};
 
 const RENAME: &str = "alter type kind rename value 'placed' to 'ordered';";
@@ -15,7 +15,7 @@ async fn with_event_type(column_type: &str) -> Result<TestEnv> {
            event_type {column_type}, payload json)"
     );
     let mut env = TestEnv::with_tables("streamed enum", &tables, &[("outbox.table", "public.o")]).await?;
-    super::stream_early(&mut env).await?;
+    stream_early(&mut env).await?;
     Ok(env)
 }
 
@@ -59,7 +59,7 @@ mod versioned {
 
     #[tokio::test]
     async fn only_a_change_that_can_affect_messages_ends_streaming() -> Result<()> {
-        let env = setup("streamed changes").await?;
+        let (_server, env) = setup_alone("streamed changes").await?;
         let (job, rows, publication) = (env.sql().await?, bulk(2000), env.name());
         let harmless =
             "grant select on postrider.outbox to public; analyze postrider.outbox; create table another ()";

@@ -88,6 +88,7 @@ mod versioned {
         let alter = |change: &str| format!("alter table postrider.outbox {change}");
         let mut cases = vec![
             (alter("add extra moods"), None),
+            (format!("alter publication {} drop table postrider.command", env.name()), None),
             (alter("drop extra, add extra pairs"), Some("the type public.pair")),
             (alter("drop extra, add extra regclass"), Some("the type regclass")),
         ];
