@@ -12,10 +12,13 @@
 //! | `sql` | names, quoting, positions and the embedded schema, without any I/O |
 //! | `connect` | connection strings, TLS, login and error classification |
 //! | `preflight` | checks of the server, publication and slot, and the proof that no rows are missed |
+//! | `outbox_table` | the description of an outbox table, and SQL that reads its columns |
+//! | `marking::row` | SQL for the key, the content and the mark of a row |
 //! | `source` | reading events from the WAL ([`SlotStream`]), by polling ([`PollStream`]) or in a backfill |
 //! | `quarantine` | the relay's reads and writes of undeliverable events |
 //! | `setup` | `init`, slot management and switching the source |
-//! | `prune` | marking published rows, and deleting old outbox and inbox rows |
+//! | `prune` | deleting old outbox and inbox rows |
+//! | `marking` | marking or deleting published rows, and the record of the rows that were left out |
 //! | `operator` | queries behind the operator commands |
 //! | `doctor` | diagnostics with suggested fixes |
 
@@ -23,7 +26,9 @@ mod compat;
 mod connect;
 mod doctor;
 mod error;
+mod marking;
 mod operator;
+mod outbox_table;
 mod preflight;
 mod prune;
 mod quarantine;
@@ -79,6 +84,7 @@ pub use sql::target::{NameError, RelayTarget, TableName, Uuids};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::doctor::rehearsal::{Feature, Rehearsal, Workload};
+    pub use crate::marking::skipped::Skipped;
     pub use crate::operator::deferred;
     pub use crate::operator::events::{EventFilter, OutboxRow};
     pub use crate::operator::find::{FoundEvents, FoundRow, Outstanding, RowProof};
@@ -89,7 +95,6 @@ pub mod internal {
     pub use crate::operator::stored_events::StoredEvent;
     pub use crate::prune::Activity;
     pub use crate::prune::cancellations::Remaining;
-    pub use crate::prune::skipped::Skipped;
     pub use crate::quarantine::rewrite::RebuiltMessage;
     pub use crate::setup::init::PublishedTables;
     pub use crate::setup::slot::UnsentEvents;
@@ -111,6 +116,9 @@ pub mod internal {
     }
     pub mod prune {
         pub use crate::prune::*;
+    }
+    pub mod marking {
+        pub use crate::marking::*;
     }
     pub mod operator {
         pub use crate::operator::*;

@@ -4,14 +4,11 @@
 pub(crate) mod cancellations;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
-pub mod mark;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
 mod partitions;
 pub(crate) mod rehearsal;
-mod retry;
-mod selection;
-pub(crate) mod skipped;
+pub(crate) mod retry;
 
 use tokio_postgres::types::Type;
 
@@ -25,12 +22,8 @@ pub use cancellations::{prune_cancellations, sweep_cancellations, sweep_timers};
 pub(crate) use delivered::own_limits;
 pub use delivered::{Limits, delivered_xid};
 pub use inbox::{inbox_prunable, prune_inbox};
-pub use mark::mark_published;
 pub use outbox::outbox_prune;
 pub use partitions::{check_partitions, oldest_partition};
-pub use selection::{
-    check_no_unrouted_backfill, record_set_up, record_start_without_marks, record_unrouted_backfill,
-};
 
 const ACTIVITY: &str = include_str!("prune/activity.sql");
 

@@ -10,7 +10,7 @@ pub(crate) mod polling;
 pub(crate) mod wal;
 pub mod watch;
 
-pub(crate) use backfill::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
+pub(crate) use crate::outbox_table::{create_helper_functions, describe_outbox, outbox, outboxes};
 pub use backfill::records::stored_backfill_rows;
 pub(crate) use backfill::selection::select_rows;
 pub(crate) use backfill::{backfill_slot, capture_rows, create_slot_with_backfill, delete_backfill};

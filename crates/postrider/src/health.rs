@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use postrider_postgres::Inspection;
+use postrider_postgres::internal::marking::Unmarked;
 use postrider_postgres::internal::preflight::tables;
-use postrider_postgres::internal::prune::mark::Unmarked;
 use postrider_relay::{Lsn, NotReadyReason, Snapshot};
 use tokio::sync::watch;
 

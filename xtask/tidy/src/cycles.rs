@@ -68,7 +68,9 @@ impl Tree {
         let comments = text.lines().filter_map(|line| line.strip_prefix("//! ").or(line.strip_prefix("// ")));
         let rows = comments.skip_while(|line| !line.starts_with("| folder |"));
         let names = rows.filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0.to_owned()));
-        self.orders.push(names.map(|name| [&module[..], &[name]].concat()).collect());
+        let path_of =
+            |name: String| module.iter().cloned().chain(name.split("::").map(str::to_owned)).collect();
+        self.orders.push(names.map(path_of).collect());
         self.files.insert(module, (path.to_owned(), imports));
         Ok(())
     }
@@ -223,6 +225,17 @@ mod tests {
         check(
             &[root, ("a.rs", "mod inner;"), ("a/inner.rs", "fn f() { crate::b::f() }"), ("b.rs", "")],
             &["c/src/a/inner.rs imports b, which comes later in the order of folders"],
+        );
+    }
+
+    #[test]
+    fn a_part_of_a_folder_can_be_listed_before_the_rest() {
+        let root = ("lib.rs", "//! | folder |\n//! | `b::low` |\n//! | `a` |\n//! | `b` |\nmod a; mod b;");
+        let files = |a, low| [root, ("a.rs", a), ("b.rs", "mod low;"), ("b/low.rs", low)];
+        check(&files("use crate::b::low::L;", ""), &[]);
+        check(
+            &files("", "use crate::a::A;"),
+            &["c/src/b/low.rs imports a, which comes later in the order of folders"],
         );
     }
 

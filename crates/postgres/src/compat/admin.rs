@@ -296,7 +296,7 @@ impl Admin {
         target: &RelayTarget,
         filter: Option<&RowFilter>,
     ) -> Result<u64, Error> {
-        prune::mark_published(self, target, filter).await
+        crate::marking::mark_published(self, target, filter).await
     }
 
     /// Deletes the old rows of one table, or only counts them if `dry_run` is set.

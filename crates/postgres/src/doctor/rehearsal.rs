@@ -10,11 +10,11 @@ use crate::connect::admin::Admin;
 use crate::connect::rehearsal::{SCRATCH_SLOT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::outbox_table::Outbox;
 use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
 use crate::prune::old_rows::Retention;
 use crate::prune::rehearsal::Untried;
-use crate::source::backfill::outbox_table::Outbox;
 use crate::source::polling::lease::Lease;
 use crate::source::wal::acknowledged;
 use crate::sql::quote::{literal, quoted};
@@ -237,7 +237,7 @@ async fn try_feature(admin: &Admin, target: &RelayTarget, feature: Feature<'_>) 
                 Box::pin(prune::rehearsal::prune(admin, target, outbox, retention, limits)).await?
             }
             (Feature::Marking(marking), _) => {
-                Box::pin(prune::rehearsal::mark(admin, target, outbox, marking)).await?
+                Box::pin(crate::marking::rehearsal::mark(admin, target, outbox, marking)).await?
             }
             _ => rehearse_copy(admin, target, outbox).await.map(|()| None)?,
         });

@@ -4,11 +4,11 @@ use postrider_relay::internal::{filter_can_match, filter_matches};
 
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::marking::row::mark::Mark;
 use crate::operator::column_values::enum_labels;
 use crate::operator::table_sample::TypeClass;
+use crate::outbox_table::Outbox;
 use crate::source;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::target::{MarkValue, Marking, RelayTarget};
 
 /// Fails if `outbox.only` can match no row of any table, so that every event would be ignored.

@@ -8,8 +8,8 @@ use super::spellings::canonical_uuid;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source;
-use crate::source::backfill::outbox_table::{INTEGERS, Outbox, UUID};
 use crate::source::backfill::{frames, order};
 use crate::sql::quote::{comma_list, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
@@ -313,7 +313,7 @@ pub(super) fn with_select_grants(admin: &Admin, error: Error, outboxes: &[Outbox
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::backfill::outbox_table::Column;
+    use crate::outbox_table::Column;
 
     fn table(id: u32, occurred_at: u32) -> Outbox {
         let types = [("id", id), ("aggregate_type", 25), ("aggregate_id", 25), ("occurred_at", occurred_at)];

@@ -11,10 +11,10 @@ use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
-use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
@@ -117,13 +117,13 @@ async fn passed_xid(
 
 /// Like [`delivered_xid`], but also waits for a polling relay. Its rows may be deleted as soon as they are
 /// captured, but they are not published yet. During a backfill, the relay has passed no row.
-pub(super) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
+pub(crate) async fn published_xid(admin: &Admin, target: &RelayTarget) -> Result<DeliveredXid, Error> {
     published_within(admin, target, CATCH_UP_TIMEOUT).await
 }
 
 /// Like [`published_xid`], for a relay that has stopped and therefore cannot catch up. `earlier` is a result from its last
 /// session. Under traffic, the relay has passed that point but not the present.
-pub(super) async fn published_xid_after_stop(
+pub(crate) async fn published_xid_after_stop(
     admin: &Admin,
     target: &RelayTarget,
     earlier: Option<DeliveredXid>,
@@ -204,7 +204,7 @@ async fn wait_for_poller(
 /// Reading this checks the coverage of all tables, so read it once and use it for each of them.
 #[derive(Debug)]
 pub struct Limits {
-    pub(super) point: DeliveredXid,
+    pub(crate) point: DeliveredXid,
     relations: BTreeMap<u32, Limit>,
 }
 
@@ -290,7 +290,7 @@ pub(super) async fn quarantined_rows(
 }
 
 /// Like [`quarantined_rows`], for the stored events `q` that satisfy `among`.
-pub(super) async fn quarantined_rows_among(
+pub(crate) async fn quarantined_rows_among(
     admin: &Admin,
     outbox: &Outbox,
     limits: &Limits,

@@ -1,4 +1,4 @@
-//! Tries pruning and marking for `doctor`, in transactions that are rolled back.
+//! Tries pruning for `doctor`, in transactions that are rolled back.
 //!
 //! No row of the outbox is changed or locked, because the table's statistics would count even a change that was rolled
 //! back, and the coverage check relies on them. The relay's statement runs on no row, and a copy of one row in a temporary
@@ -9,20 +9,18 @@ use tokio_postgres::Row;
 use tokio_postgres::error::{DbError, SqlState};
 
 use super::delivered::{Limits, quarantined_rows};
-use super::mark::table::{action, count_marks, mark_statement};
 use super::old_rows::{Batch, Facts, Retention, archive_statement, with_due_time};
 use super::outbox::{require_prunable_safely, with_grants};
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::foreign_code::ForeignError;
-use crate::connect::rehearsal::{STATEMENT_TIMEOUT, require_effect};
+use crate::connect::rehearsal::require_effect;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, mentions};
-use crate::preflight::untrusted_code::Access;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::outbox_table::Outbox;
+use crate::marking::row::mark::count_marks;
+use crate::outbox_table::Outbox;
+use crate::source;
 use crate::sql::quote::quoted;
-use crate::sql::target::{Marking, RelayTarget};
-use crate::{preflight, source};
+use crate::sql::target::RelayTarget;
 
 /// Defines for the temporary table $3 the enabled row triggers of the table or partition $1 that have the event bit $2.
 const TRIGGERS: &str = "
@@ -32,11 +30,6 @@ where t.tgrelid = $1::oid and (not t.tgisinternal or t.tgparentid <> 0) and t.tg
     and t.tgtype & 1 = 1 and t.tgtype & $2::integer <> 0
     and not exists (select from pg_constraint k where k.oid = t.tgconstraint and k.contype <> 't')";
 
-/// Returns a row if a check constraint of the table $1 reads its column $2.
-const CONSTRAINTS: &str = "
-select from pg_constraint k join pg_attribute a on a.attrelid = k.conrelid and a.attnum = any (k.conkey)
-where k.conrelid = $1::oid and k.contype = 'c' and a.attname = $2::text";
-
 /// Lists the foreign keys that forbid deleting a referenced row of the table or partition $1, if their own table has data.
 const REFERRERS: &str = "
 select k.conname::text as name, k.conrelid::regclass::text as referrer
@@ -45,14 +38,14 @@ where k.confrelid = $1::oid and k.contype = 'f' and k.confdeltype in ('a', 'r') 
     and pg_relation_size(k.conrelid) > 0
 order by 1, 2";
 
-const ON_DELETE: &str = "8";
-const ON_UPDATE: &str = "16";
+pub(crate) const ON_DELETE: &str = "8";
+pub(crate) const ON_UPDATE: &str = "16";
 
 /// Why a rehearsal that did not fail is incomplete, if it is.
 pub(crate) type Untried = Option<String>;
 
 /// A row of the outbox.
-struct Sample {
+pub(crate) struct Sample {
     /// Its table or partition.
     relation: u32,
     /// Its location, as in [`Batch::pages`].
@@ -63,7 +56,7 @@ struct Sample {
 
 impl Sample {
     /// Finds a row that matches `condition`.
-    async fn find(
+    pub(crate) async fn find(
         admin: &Admin,
         what: &str,
         outbox: &Outbox,
@@ -84,14 +77,14 @@ impl Sample {
 }
 
 /// A change to try on the temporary table.
-struct Change<'a> {
-    what: &'a str,
+pub(crate) struct Change<'a> {
+    pub(crate) what: &'a str,
     /// The bit of `pg_trigger.tgtype` for its command.
-    event: &'a str,
+    pub(crate) event: &'a str,
     /// Whether a check constraint could refuse it.
-    is_constrained: bool,
+    pub(crate) is_constrained: bool,
     /// Returns true for each row that it has changed as intended.
-    statement: String,
+    pub(crate) statement: String,
 }
 
 /// Tries to delete a row and to copy it to the archive. No partition is created or dropped, because both would block inserts.
@@ -141,7 +134,11 @@ pub(crate) async fn prune(
 }
 
 /// Fails if a foreign key can forbid deleting rows of the sample's table.
-async fn require_no_referrer(admin: &Admin, what: &str, sample: Option<&Sample>) -> Result<(), Error> {
+pub(crate) async fn require_no_referrer(
+    admin: &Admin,
+    what: &str,
+    sample: Option<&Sample>,
+) -> Result<(), Error> {
     let Some(Sample { relation, .. }) = sample else { return Ok(()) };
     let Some(key) = admin.query(what, Operation::Relay, REFERRERS, &[&relation.to_string()]).await?.pop()
     else {
@@ -154,51 +151,14 @@ async fn require_no_referrer(admin: &Admin, what: &str, sample: Option<&Sample>)
     ))
 }
 
-/// Tries to mark a row that is not marked.
-pub(crate) async fn mark(
-    admin: &Admin,
-    target: &RelayTarget,
-    outbox: &Outbox,
-    marking: &Marking,
-) -> Result<Untried, Error> {
-    let (what, mark) =
-        (action(marking), Mark::find(outbox, marking)?.with_further(outbox, target.further_marks())?);
-    preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
-    let statement = mark_statement(outbox, &mark);
-    admin.rehearse(what, admin.query(what, Operation::Relay, &statement, &["0", "", ""])).await?;
-    let search = Sample::find(admin, what, outbox, &mark.is_unmarked);
-    let sample = match admin.rehearse(what, search).await {
-        Err(error) if error.is_cancelled() => {
-            return Ok(Some(format!(
-                "no unmarked row of {} was found within {STATEMENT_TIMEOUT}",
-                outbox.name
-            )));
-        }
-        sample => sample?,
-    };
-    let event = if *marking == Marking::Delete {
-        require_no_referrer(admin, what, sample.as_ref()).await?;
-        ON_DELETE
-    } else {
-        ON_UPDATE
-    };
-    let mut is_constrained = false;
-    for column in target.marked_columns() {
-        is_constrained |=
-            admin.exists(what, Operation::Relay, CONSTRAINTS, &[&outbox.oid.to_string(), column]).await?;
-    }
-    let statement = mark.statement(&stand_in(outbox), "true");
-    try_on_copy(admin, outbox, sample.as_ref(), Change { what, event, is_constrained, statement }).await
-}
-
 /// The name of the temporary table.
-fn stand_in(outbox: &Outbox) -> String {
+pub(crate) fn stand_in(outbox: &Outbox) -> String {
     format!("pg_temp.{}", quoted(&outbox.name.table))
 }
 
 /// Applies `change` to a temporary table that has the outbox's triggers and a copy of `sample`, or else a row of nulls. An
 /// error counts only if the other table and the nulls cannot have caused it.
-async fn try_on_copy(
+pub(crate) async fn try_on_copy(
     admin: &Admin,
     outbox: &Outbox,
     sample: Option<&Sample>,

@@ -11,17 +11,17 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 
 /// Pruning yields to other lock holders, and it is harmless if a crash undoes a deletion.
-pub(super) const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
+pub(crate) const SETTINGS: &[&str] = &["lock_timeout = '1s'", "synchronous_commit = off"];
 
 /// The timeout per statement. One statement may scan a whole partition.
-pub(super) const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
+pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(600);
 
 /// The number of attempts for a statement that hits a lock timeout.
 const TRIES: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs a statement in its own transaction, and retries it after a lock timeout or deadlock.
-pub(super) async fn retry_while_locked(
+pub(crate) async fn retry_while_locked(
     admin: &Admin,
     what: &str,
     statement: &str,

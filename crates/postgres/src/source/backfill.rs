@@ -11,13 +11,10 @@
 //! A polling relay copies the rows into `postrider.captured` instead, and delivers them like any other event.
 
 pub(crate) mod frames;
-pub(crate) mod mark;
 pub(crate) mod order;
-pub(crate) mod outbox_table;
 mod reader;
 pub(crate) mod records;
 pub(crate) mod selection;
-pub(crate) mod table_key;
 
 use std::time::Duration;
 
@@ -27,11 +24,11 @@ use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::outbox_table::{Column, Outbox, create_helper_functions};
 use crate::preflight;
 use crate::preflight::coverage::gap::update_gaps;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
-use crate::source::backfill::outbox_table::{Column, Outbox, create_helper_functions};
 use crate::source::backfill::selection::{DeliveredBefore, Selection, select_rows};
 use crate::source::wal::create_slot::{SlotOptions, create_slot_exporting};
 use crate::source::wal::progress::Progress;

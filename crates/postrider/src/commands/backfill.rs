@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use postrider_postgres::internal::source::stored_backfill_rows;
-use postrider_postgres::internal::{RowState, preflight, prune, source};
+use postrider_postgres::internal::{RowState, marking, preflight, source};
 use postrider_postgres::{Admin, BackfillProgress, Error, Recovery, RelayTarget, SlotRepair, Source};
 use postrider_relay::{Ignored, Lsn, Unrouted};
 
@@ -37,7 +37,7 @@ pub(super) fn driver(config: &Config, policy: Policy, creation: SlotCreation) ->
 
 /// Sends the remaining rows of the backfill. The exit code is 1 if it was interrupted.
 pub(super) async fn send(config: &Config, admin: &Admin, target: &RelayTarget) -> anyhow::Result<ExitCode> {
-    prune::check_no_unrouted_backfill(admin, target).await?;
+    marking::check_no_unrouted_backfill(admin, target).await?;
     send_rows(config, admin, target, false, Arc::new(HealthState::new())).await
 }
 
@@ -49,16 +49,16 @@ pub(super) async fn send_existing(
 ) -> anyhow::Result<ExitCode> {
     let needs_route = config.outbox.marking().is_some() && config.quarantine.unrouted == Unrouted::Accept;
     // The record comes first, so that a relay does not drop the rows after this command was interrupted.
-    prune::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
+    marking::record_unrouted_backfill(admin, target.slot(), needs_route).await?;
     let health_state = Arc::new(HealthState::new());
     let result = send_rows(config, admin, target, needs_route, Arc::clone(&health_state)).await;
     let Tally { sent, unrouted, .. } = Tally::of(&health_state);
     let recorded = if !needs_route {
         Ok(())
     } else if sent > 0 || matches!(result, Ok(ExitCode::SUCCESS)) {
-        prune::record_unrouted_backfill(admin, target.slot(), false).await
+        marking::record_unrouted_backfill(admin, target.slot(), false).await
     } else if unrouted > 0 {
-        prune::mark::delete_unacknowledged_receipts(admin, target).await
+        marking::delete_unacknowledged_receipts(admin, target).await
     } else {
         Ok(())
     };

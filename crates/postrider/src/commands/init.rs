@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use postrider_postgres::internal::preflight::Intent;
-use postrider_postgres::internal::{Skipped, preflight, prune, setup, source};
+use postrider_postgres::internal::{Skipped, marking, preflight, setup, source};
 use postrider_postgres::{Admin, Backfill, Planned, RelayTarget, Source};
 use postrider_relay::RowFilter;
 
@@ -132,7 +132,7 @@ async fn install(
         notice("inserts into the outbox wait while its existing rows are copied");
     }
     if plan.is_new() {
-        prune::mark::delete_orphaned_receipts(admin, target.slot()).await?;
+        marking::delete_orphaned_receipts(admin, target.slot()).await?;
     }
     let mut summary = Summary::new(init.verbose);
     let on_progress = &mut |progress| summary.add(progress);
@@ -170,13 +170,13 @@ async fn record_older_rows(
     plan: &Plan,
 ) -> Result<(), postrider_postgres::Error> {
     match (init.existing, plan.is_new()) {
-        (Some(cli::Existing::Publish), true) => prune::record_set_up(admin, target, None).await,
+        (Some(cli::Existing::Publish), true) => marking::record_set_up(admin, target, None).await,
         (Some(cli::Existing::Skip), true) => {
-            prune::record_set_up(admin, target, Some(Skipped::Existing)).await
+            marking::record_set_up(admin, target, Some(Skipped::Existing)).await
         }
-        (None, true) => prune::record_set_up(admin, target, Some(Skipped::Undecided)).await,
+        (None, true) => marking::record_set_up(admin, target, Some(Skipped::Undecided)).await,
         (Some(cli::Existing::Skip), false) => {
-            prune::mark::give_up_left_out_rows(admin, target, RowFilter::new(build::mapping(config)).as_ref())
+            marking::give_up_left_out_rows(admin, target, RowFilter::new(build::mapping(config)).as_ref())
                 .await
         }
         (_, false) => Ok(()),

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::bail;
 use postrider_postgres::internal::operator::Unread;
 use postrider_postgres::internal::preflight::Intent;
-use postrider_postgres::internal::{Skipped, UnsentEvents, literal, preflight, prune, setup};
+use postrider_postgres::internal::{Skipped, UnsentEvents, literal, marking, preflight, setup};
 use postrider_postgres::{Admin, AdvanceTo, Error, Progress, Reason, Slot, SlotOptions, Source};
 use postrider_relay::Lsn;
 use postrider_relay::internal::ShellCommand;
@@ -157,10 +157,10 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         &mut |progress: Progress| if json { print_waiting(&progress) } else { print_progress(&progress) };
     let is_new =
         preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_none());
-    prune::mark::delete_orphaned_receipts(&admin, name).await?;
+    marking::delete_orphaned_receipts(&admin, name).await?;
     let created = setup::slot_create(&admin, &target, options, on_progress).await?;
     if is_new {
-        prune::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
+        marking::record_set_up(&admin, &target, Some(Skipped::Undecided)).await?;
     }
     if json {
         return print_json(&CreateJson { slot: name, created });
@@ -340,7 +340,7 @@ async fn forget(admin: &Admin, name: &str, yes: bool) -> anyhow::Result<ExitCode
         );
     }
     let was_recorded = setup::slot_forget(admin, name).await?;
-    prune::mark::delete_orphaned_receipts(admin, name).await?;
+    marking::delete_orphaned_receipts(admin, name).await?;
     // Stored events also outlive their relay after `stop_polling`, and after this command in earlier releases.
     let deleted = describe(UnsentEvents::delete(admin, name).await?);
     if !was_recorded && deleted.is_none() {

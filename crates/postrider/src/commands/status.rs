@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use postrider_postgres::internal::marking::Unmarked;
 use postrider_postgres::internal::preflight::Intent;
-use postrider_postgres::internal::prune::mark::Unmarked;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::internal::prune::mark::Unmarked;
+use postrider_postgres::internal::marking::Unmarked;
 use postrider_relay::{Broker, Lsn, Reason};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use postrider_postgres::internal::prune::mark;
+use postrider_postgres::internal::marking;
 use postrider_postgres::{Admin, Error, RelayTarget, Server};
 use postrider_relay::Watermark;
 use postrider_relay::internal::{KeyColumns, SentRow};
@@ -20,7 +20,7 @@ use super::source::Session;
 const WRITE_AT: usize = 5000;
 /// Reading pauses while this many rows are waiting, which bounds their memory to about 15 MB.
 const QUEUED_MAX: usize = 100_000;
-/// How long delivery waits for [`mark::prepare`]. The marker repeats that work.
+/// How long delivery waits for [`marking::prepare`]. The marker repeats that work.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(3);
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ pub(super) struct ReceiptWriter {
 
 impl ReceiptWriter {
     pub(super) fn new(target: &RelayTarget, session: &Session) -> Self {
-        let session = Some((session.server.clone(), mark::with_followed_tables(target, &session.tables)));
+        let session = Some((session.server.clone(), marking::with_followed_tables(target, &session.tables)));
         Self { session, lacks_keys: true, ..Self::default() }
     }
 
@@ -149,10 +149,10 @@ impl ReceiptWriter {
             if lacks_keys {
                 return Box::pin(prepare(admin, &target)).await;
             }
-            if !mark::keeps_receipts(&admin).await? {
+            if !marking::keeps_receipts(&admin).await? {
                 return Ok((Some(admin), Written { unstored: rows, ..Written::default() }));
             }
-            mark::write_receipts(&admin, target.slot(), &rows).await?;
+            marking::write_receipts(&admin, target.slot(), &rows).await?;
             Ok((Some(admin), Written::default()))
         };
         Some((self.queued.len(), Box::pin(step)))
@@ -160,8 +160,8 @@ impl ReceiptWriter {
 }
 
 async fn prepare(admin: Admin, target: &RelayTarget) -> Result<(Option<Admin>, Written), Error> {
-    let keys = mark::key_columns(&admin, target).await?;
-    let result = timeout(PREPARE_TIMEOUT, mark::prepare(&admin, target)).await;
+    let keys = marking::key_columns(&admin, target).await?;
+    let result = timeout(PREPARE_TIMEOUT, marking::prepare(&admin, target)).await;
     debug!(?result, "prepared the marking of published rows");
     Ok((matches!(result, Ok(Ok(()))).then_some(admin), Written { keys, ..Written::default() }))
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use postrider_postgres::internal::preflight::tables;
 use postrider_postgres::internal::setup::own_poller;
 use postrider_postgres::internal::source::watch::Watch;
-use postrider_postgres::internal::{doctor, prune};
+use postrider_postgres::internal::{doctor, marking};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
@@ -179,10 +179,10 @@ async fn check_at_startup(
     doctor::check_filter_values(admin, target).await?;
     Box::pin(own_poller::check_first_start(admin, target, inspection)).await?;
     if !sends_backfill {
-        prune::check_no_unrouted_backfill(admin, target).await?;
+        marking::check_no_unrouted_backfill(admin, target).await?;
     }
     // An unrecorded filter would let its rows be marked later, so the attempt is repeated unless the failure is permanent.
-    match prune::record_start_without_marks(admin, target).await {
+    match marking::record_start_without_marks(admin, target).await {
         Err(error @ Error::Stop(_)) => warn!("failed to {error}"),
         result => result?,
     }

@@ -14,8 +14,8 @@
 
 use postrider_relay::Role;
 
+use crate::outbox_table::{CommitTimes, Outbox};
 use crate::preflight::coverage::full_xid;
-use crate::source::backfill::outbox_table::{CommitTimes, Outbox};
 use crate::sql::quote::{double_quoted, literal};
 
 /// A query that numbers the matching rows from 1 in sending order. Its columns are `outbox`, `relation` (the table or

@@ -8,14 +8,14 @@ use postrider_relay::Columns;
 
 use crate::connect::admin::Admin;
 use crate::error::Error;
+use crate::marking::row::key::{TableKey, has_receipts};
+use crate::marking::row::mark::Mark;
+use crate::outbox_table::{self, Outbox};
 use crate::preflight;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::inspect::Inspection;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::outbox_table::{self, Outbox};
 use crate::source::backfill::records::Records;
-use crate::source::backfill::table_key::{TableKey, has_receipts};
 use crate::sql::quote::{comma_list, literal};
 use crate::sql::target::RelayTarget;
 

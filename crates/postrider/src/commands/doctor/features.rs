@@ -1,8 +1,8 @@
 //! Checks each enabled feature that needs more of a server than delivery does.
 
 use postrider_postgres::internal::doctor::{check_feature, rehearse_feature};
+use postrider_postgres::internal::marking::{self, LeftOut, Purpose, Unmarked};
 use postrider_postgres::internal::prune::check_partitions;
-use postrider_postgres::internal::prune::mark::{self, LeftOut, Purpose, Unmarked};
 use postrider_postgres::internal::{Feature, Marking};
 use postrider_postgres::{Admin, Error, RelayTarget};
 use postrider_rabbitmq::internal::{missing_canary_permissions, refused_canary_queue};
@@ -84,14 +84,14 @@ async fn check_marks(
 ) -> Vec<Finding> {
     let filter = RowFilter::new(build::mapping(config));
     let left_out = LeftOut::find(admin, target, filter.as_ref(), Purpose::Warning).await.unwrap_or_default();
-    let problems = left_out.iter().map(LeftOut::problem).chain(mark::bypassed_archive(target));
+    let problems = left_out.iter().map(LeftOut::problem).chain(marking::bypassed_archive(target));
     let mut warnings: Vec<_> = problems.map(|problem| (problem.what, problem.why)).collect();
     if let Ok(Some(Unmarked { rows, error: Some(error) })) = Unmarked::read(admin, target.slot()).await {
         let what = format!("{} could not be marked as published yet", count(rows, "delivered row"));
         warnings
             .push((what, format!("the relay keeps trying: {}", error.lines().next().unwrap_or_default())));
     }
-    if can_deliver && matches!(mark::keeps_receipts(admin).await, Ok(false)) {
+    if can_deliver && matches!(marking::keeps_receipts(admin).await, Ok(false)) {
         let why = "it infers from transaction ids which rows to mark, and leaves those in doubt; run postrider init, and \
             grant select, insert, update and delete on that table to the relay's role";
         warnings.push(("the relay cannot use the table postrider.receipt".to_owned(), why.to_owned()));

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use postrider_postgres::internal::prune::mark::{LeftOut, Purpose};
+use postrider_postgres::internal::marking::{LeftOut, Purpose};
 use postrider_postgres::internal::setup::own_poller;
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Inspection, Recovery, RelayTarget, SlotRepair};

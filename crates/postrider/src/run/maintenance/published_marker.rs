@@ -3,9 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use postrider_postgres::internal::prune::mark::{
-    self, LeftOut, Marker, Pass, Purpose, REMEMBERED_MAX, Unmarked,
-};
+use postrider_postgres::internal::marking::{self, LeftOut, Marker, Pass, Purpose, REMEMBERED_MAX, Unmarked};
 use postrider_postgres::{Admin, Error, Server};
 use postrider_relay::RowFilter;
 use postrider_relay::internal::{KeyColumns, SentRow};
@@ -80,7 +78,7 @@ pub(super) async fn run(context: &Context, server: &Server) {
                 || started >= idle_until
                 || memory.marker.lock().await.has_work(&admin, target).await?
             {
-                memory.keys.set(Some(mark::key_columns(&admin, target).await?));
+                memory.keys.set(Some(marking::key_columns(&admin, target).await?));
                 result = Some(pass(context, &admin, false).await?);
             }
             connection = Some(admin);
@@ -184,7 +182,7 @@ async fn log_warnings(Context { config, target, .. }: &Context, admin: &Admin) -
             warn!("{}", rows.problem());
         }
     }
-    if let Some(problem) = mark::bypassed_archive(target) {
+    if let Some(problem) = marking::bypassed_archive(target) {
         warn!("{problem}");
     }
     Ok(())

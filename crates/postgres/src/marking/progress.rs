@@ -10,7 +10,7 @@ use crate::sql::quote::{literal, text_array};
 
 /// How far the relays have come. It is read at most once in a pass, and only on demand, because that writes WAL and waits.
 #[derive(Default)]
-pub(super) struct Horizon {
+pub(super) struct RelayProgress {
     limits: Option<Limits>,
     /// The point of the session's previous pass that needed one.
     earlier: Option<DeliveredXid>,
@@ -18,7 +18,7 @@ pub(super) struct Horizon {
     has_stopped: bool,
 }
 
-impl Horizon {
+impl RelayProgress {
     pub(super) fn begin_pass(&mut self, has_stopped: bool) {
         self.earlier = self.limits.take().map(|limits| limits.point).or(self.earlier);
         self.has_stopped = has_stopped;

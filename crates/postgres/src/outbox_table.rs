@@ -1,4 +1,4 @@
-//! Describes an outbox table from the catalog, and builds SQL that reads it directly, for backfill and replay.
+//! Describes an outbox table from the catalog, and builds SQL that reads it directly, for backfill, marking and replay.
 //! Expressions refer to the row as `o`.
 
 use postrider_relay::{Columns, EpochUnit, Role};
@@ -15,18 +15,18 @@ use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::{RelayTarget, TableName};
 
 /// `int8`, `int2`, `int4`, `float4`, `float8` and `numeric`.
-pub(super) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
+pub(crate) const NUMBERS: [u32; 6] = [20, 21, 23, 700, 701, 1700];
 
 pub(crate) const UUID: u32 = 2950;
 /// `int8`, `int2` and `int4`.
 pub(crate) const INTEGERS: [u32; 3] = [20, 21, 23];
 const BPCHAR: u32 = 1042;
 /// `date`, `timestamp` and `timestamptz`.
-pub(super) const TIMES: [u32; 3] = [1082, 1114, 1184];
+pub(crate) const TIMES: [u32; 3] = [1082, 1114, 1184];
 /// `time` and `interval`.
 const DELAYS: [u32; 2] = [1083, 1186];
 /// `text`, `bpchar` and `varchar`.
-pub(super) const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
+pub(crate) const TEXTS: [u32; 3] = [25, BPCHAR, 1043];
 
 /// Temporary functions used by [`Outbox::part`], [`Outbox::time`], [`Outbox::due_time`] and [`Outbox::bytes`].
 ///
@@ -88,11 +88,11 @@ pub(crate) struct Outbox {
     /// The columns that a slot streams, in table order.
     pub(crate) columns: Vec<Column>,
     /// The names of the columns that are declared NOT NULL.
-    pub(super) not_null: Vec<String>,
+    pub(crate) not_null: Vec<String>,
     sources: Columns,
     /// The value of `outbox.due`, if [`Self::with_due`] has set it.
     due: String,
-    pub(super) order: Evidence,
+    pub(crate) order: Evidence,
 }
 
 #[derive(Clone, Debug)]
@@ -109,7 +109,7 @@ impl Column {
     }
 
     /// The value's text form, passed through `convert`, or NULL.
-    pub(super) fn printed(&self, convert: impl Fn(&str) -> String) -> String {
+    pub(crate) fn printed(&self, convert: impl Fn(&str) -> String) -> String {
         let column = self.reference();
         let printed = convert(&format!("format('%s', {column})"));
         format!("case when {column} is distinct from null then {printed} end")
@@ -240,7 +240,7 @@ impl Outbox {
         self.columns.iter().find(|column| column.name == name)
     }
 
-    pub(super) fn mapped_column(&self, role: Role) -> Option<&Column> {
+    pub(crate) fn mapped_column(&self, role: Role) -> Option<&Column> {
         self.find_column(&self.sources.get(role).column)
     }
 
@@ -300,7 +300,7 @@ impl Outbox {
     }
 
     /// The id column if it is numeric.
-    pub(super) fn numeric_id(&self) -> Option<String> {
+    pub(crate) fn numeric_id(&self) -> Option<String> {
         self.mapped_column(Role::Id).filter(|id| NUMBERS.contains(&id.type_id)).map(Column::reference)
     }
 
@@ -427,24 +427,24 @@ impl Outbox {
 /// them.
 const INSERT_ORDER: &str = "insert_order";
 
-/// What a table offers to order its rows, besides the mapped columns. [`super::order`] ranks that evidence.
+/// What a table offers to order its rows, besides the mapped columns. [`crate::source::backfill::order`] ranks that evidence.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Evidence {
+pub(crate) struct Evidence {
     /// Set if the server records commit timestamps, and the statistics show no update of the table.
-    pub(super) commit_times: Option<CommitTimes>,
+    pub(crate) commit_times: Option<CommitTimes>,
     /// A column that rises with each insert, and the OID of its sequence, or 1 for [`INSERT_ORDER`].
-    pub(super) serial: Option<(String, u32)>,
+    pub(crate) serial: Option<(String, u32)>,
     /// A sequence fills a column, but its numbers do not rise with each insert.
-    pub(super) has_scattered_numbers: bool,
+    pub(crate) has_scattered_numbers: bool,
 }
 
 /// Two times, as text, that limit which commit timestamps can be trusted.
 #[derive(Clone, Debug)]
-pub(super) struct CommitTimes {
+pub(crate) struct CommitTimes {
     /// A row with an earlier timestamp got it from a table rewrite or a restore.
-    pub(super) loaded: String,
+    pub(crate) loaded: String,
     /// When the statistics were last reset. They do not show updates before this time.
-    pub(super) counted: String,
+    pub(crate) counted: String,
 }
 
 /// Returns the [`Evidence`] of table $1, preferring the column $2. A sequence with a cache does not count, because each

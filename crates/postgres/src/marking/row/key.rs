@@ -6,7 +6,7 @@ use postrider_relay::{EpochUnit, RelationName, Role};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
-use crate::source::backfill::outbox_table::Outbox;
+use crate::outbox_table::Outbox;
 use crate::sql::quote::{comma_list, double_quoted, literal};
 use crate::sql::target::RelayTarget;
 

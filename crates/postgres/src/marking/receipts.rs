@@ -6,14 +6,14 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::acknowledged::Acknowledged;
+use super::row::key::has_receipts;
+use super::selection::record_lost_receipts;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::client::{Parameter, text_parameters};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, Reason};
 use crate::preflight;
 use crate::prune::retry::{STATEMENT_LIMIT, retry_while_locked};
-use crate::prune::selection::record_lost_receipts;
-use crate::source::backfill::table_key::has_receipts;
 use crate::sql::position;
 use crate::sql::target::RelayTarget;
 

@@ -1,9 +1,10 @@
 //! Builds the SQL that recognizes and writes the mark with which an application's own poller recorded what it had sent.
 
 use postrider_relay::EpochUnit;
+use tokio_postgres::Row;
 
 use crate::error::{FatalProblem, Reason};
-use crate::source::backfill::outbox_table::{NUMBERS, Outbox, TEXTS, TIMES};
+use crate::outbox_table::{NUMBERS, Outbox, TEXTS, TIMES};
 use crate::sql::quote::{double_quoted, literal};
 use crate::sql::target::{FurtherMark, MarkValue, Marking};
 
@@ -124,4 +125,9 @@ fn is_any_of(column: &str, values: &[Option<String>]) -> String {
     };
     let terms: Vec<String> = values.iter().map(term).collect();
     if terms.is_empty() { "false".to_owned() } else { format!("({})", terms.join(" or ")) }
+}
+
+/// Counts the changed rows that are now marked.
+pub(crate) fn count_marks(changed: &[Row]) -> u64 {
+    changed.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
 }

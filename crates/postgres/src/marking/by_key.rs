@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_relay::internal::RowKey;
 use tokio_postgres::Row;
 
-use super::horizon::Horizon;
+use super::progress::RelayProgress;
 use super::receipts::Outcome;
+use super::row::key::TableKey;
+use super::selection::record_lost_receipts;
 use super::table::{Table, isolate_failures, place};
 use crate::error::Error;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::prune::selection::record_lost_receipts;
-use crate::source::backfill::table_key::TableKey;
 
 /// Returns a row if a relay other than $1 may read the table with OID $2. An old schema lacks the column `coverage`.
 const IS_SHARED: &str = "select from postrider.relay r
@@ -27,7 +27,7 @@ type Item<'a> = (usize, &'a RowKey);
 pub(super) async fn mark(
     tables: &[Table<'_>],
     keys: &[Option<RowKey>],
-    horizon: &mut Horizon,
+    progress: &mut RelayProgress,
 ) -> Vec<Outcome> {
     let mut outcomes = vec![Outcome::Done; keys.len()];
     let mut groups = BTreeMap::<_, Vec<Item<'_>>>::new();
@@ -40,7 +40,7 @@ pub(super) async fn mark(
         }
     }
     for ((table, _), items) in groups {
-        if let Err(error) = Box::pin(mark_group(&tables[table], &items, horizon, &mut outcomes)).await {
+        if let Err(error) = Box::pin(mark_group(&tables[table], &items, progress, &mut outcomes)).await {
             for (at, _) in items {
                 outcomes[at] = Outcome::Failed(error.to_string());
             }
@@ -53,7 +53,7 @@ pub(super) async fn mark(
 async fn mark_group(
     table: &Table<'_>,
     items: &[Item<'_>],
-    horizon: &mut Horizon,
+    progress: &mut RelayProgress,
     outcomes: &mut [Outcome],
 ) -> Result<(), Error> {
     let (Table { admin, target, outbox, .. }, first) = (table, items[0].1);
@@ -76,7 +76,7 @@ async fn mark_group(
         waiting.retain(|(at, _)| outcomes[*at] == Outcome::Waiting);
     }
     if !waiting.is_empty() {
-        search.mark_if(&horizon.finished_rows(table).await?, &waiting, outcomes).await?;
+        search.mark_if(&progress.finished_rows(table).await?, &waiting, outcomes).await?;
     }
     Ok(())
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use postrider_relay::RowFilter;
 use tokio_postgres::Row;
 
+use super::row::key::TableKey;
+use super::row::mark::{Mark, count_marks};
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::outbox_table::Outbox;
 use crate::preflight::untrusted_code::Access;
 use crate::prune::retry::STATEMENT_LIMIT;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::outbox_table::Outbox;
-use crate::source::backfill::table_key::TableKey;
 use crate::sql::quote::quoted;
 use crate::sql::target::{Marking, RelayTarget};
 use crate::{preflight, source};
@@ -193,13 +193,13 @@ where
 }
 
 /// The name of the operation in error messages.
-pub(crate) fn action(marking: &Marking) -> &'static str {
+pub(super) fn action(marking: &Marking) -> &'static str {
     if *marking == Marking::Delete { "delete the published rows" } else { "fill outbox.published_at" }
 }
 
 /// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids, and $3 their
 /// transaction ids, because a newer row may have reused a ctid. Pass the statement's result to [`count_marks`].
-pub(crate) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
+pub(super) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
     let (table, lock) = (outbox.from(), mark.lock());
     let condition = format!(
         "o.tableoid = $1::oid and o.ctid = any (array(
@@ -207,9 +207,4 @@ pub(crate) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
              and o.xmin::text in (select unnest(string_to_array($3, ' '))) {lock}))"
     );
     mark.statement(table, &condition)
-}
-
-/// Counts the changed rows that are now marked.
-pub(crate) fn count_marks(changed: &[Row]) -> u64 {
-    changed.iter().filter(|row| row.get::<_, Option<bool>>(0) == Some(true)).count() as u64
 }

@@ -1,14 +1,14 @@
 //! Records which rows the settings select, because a row that was left out must not count as delivered when it is selected later.
 
-use super::retry::{STATEMENT_LIMIT, retry_while_locked};
+use super::history::{History, Marks, Selection};
+use super::row::key::has_receipts;
+use super::row::mark::Mark;
 use super::skipped::Skipped;
-use super::skipped::history::{History, Marks, Selection};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::prune::retry::{STATEMENT_LIMIT, retry_while_locked};
 use crate::source;
-use crate::source::backfill::mark::Mark;
-use crate::source::backfill::table_key::has_receipts;
 use crate::sql::quote::{double_quoted, literal};
 use crate::sql::target::{Marking, RelayTarget};
 
@@ -153,4 +153,9 @@ fn has_wider_filter(old: &Selection, new: &Selection) -> bool {
 /// The value of [`Marks::column`] for the current settings.
 pub(super) fn marked_column(target: &RelayTarget) -> Option<String> {
     target.marking().map(|marking| marking.column().unwrap_or_default().to_owned())
+}
+
+/// Whether the relay has not written receipts for the configured mark before.
+pub(super) fn has_new_mark(history: &History, target: &RelayTarget) -> bool {
+    history.marks.as_ref().is_none_or(|marks| marks.column != marked_column(target))
 }

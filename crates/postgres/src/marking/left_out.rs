@@ -6,18 +6,18 @@ use postrider_relay::RowFilter;
 use postrider_relay::internal::ShellCommand;
 use tokio_postgres::Row;
 
+use super::history::History;
+use super::row::key::has_receipts;
+use super::selection::{follow, marked_column};
+use super::skipped::{Skipped, undecided_rows};
 use super::table::{Table, place};
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
 use crate::preflight::inspect::Inspection;
 use crate::prune::delivered::own_limits;
-use crate::prune::selection::{follow, marked_column};
-use crate::prune::skipped::history::History;
-use crate::prune::skipped::{Skipped, undecided_rows};
 use crate::setup::own_poller::{is_active, is_unused, pending_events};
 use crate::source::backfill::records::Records;
-use crate::source::backfill::table_key::has_receipts;
 use crate::sql::state::FINAL;
 use crate::sql::target::RelayTarget;
 

@@ -1,18 +1,4 @@
-//! Marks or deletes delivered rows as an application's own poller did, so that its cleanup job keeps working and the poller can
-//! be started again.
-//!
-//! A mark permits deletion, so it needs a *receipt*: a row of `postrider.receipt` with the key of the outbox row. The relay
-//! calls [`write_receipts`] before it acknowledges the events that it has sent from memory. A stored event keeps the key in its
-//! quarantine row, and a trigger writes the receipt when the event is finished. A [`Marker`] then consumes the receipts.
-
-mod acknowledged;
-mod by_key;
-mod by_position;
-mod catch_up;
-mod horizon;
-mod left_out;
-mod receipts;
-pub(super) mod table;
+//! Runs one pass over the receipts.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,23 +6,18 @@ use std::time::{Duration, Instant};
 use postrider_relay::internal::{KeyColumns, SentRow};
 use postrider_relay::{FollowedTable, RowFilter};
 
-use self::acknowledged::Acknowledged;
-use self::horizon::Horizon;
-use self::receipts::{BATCH, Batch, Outcome};
-use self::table::Table;
-use super::retry::SETTINGS;
-use super::selection;
-use super::skipped::history::History;
+use super::acknowledged::Acknowledged;
+use super::history::History;
+use super::progress::RelayProgress;
+use super::receipts::{BATCH, Batch, Outcome, Unmarked, keeps_receipts};
+use super::row::key::TableKey;
+use super::table::Table;
+use super::{by_key, catch_up, inference, receipts, selection, stored_events};
 use crate::connect::admin::Admin;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::prune::retry::SETTINGS;
 use crate::source;
-use crate::source::backfill::table_key::TableKey;
 use crate::sql::target::{Marking, RelayTarget, TableName};
-
-pub use left_out::{LeftOut, Purpose, give_up_left_out_rows};
-pub use receipts::{
-    Unmarked, delete_orphaned_receipts, delete_unacknowledged_receipts, keeps_receipts, write_receipts,
-};
 
 const WHAT: &str = "mark the published rows";
 
@@ -86,7 +67,7 @@ pub async fn key_columns(admin: &Admin, target: &RelayTarget) -> Result<Vec<KeyC
 pub async fn prepare(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     selection::follow(admin, target).await?;
     if keeps_receipts(admin).await? {
-        catch_up::adopt_stored_events(admin, target, &Table::all(admin, target, None).await?).await?;
+        stored_events::adopt(admin, target, &Table::all(admin, target, None).await?).await?;
     }
     Ok(())
 }
@@ -104,9 +85,9 @@ pub async fn mark_published(
     admin.set(WHAT, SETTINGS).await?;
     selection::assume_unchanged(admin, target).await?;
     selection::follow(admin, target).await?;
-    let (mut rows, mut horizon, mut failure) = (0, Horizon::default(), None);
+    let (mut rows, mut progress, mut failure) = (0, RelayProgress::default(), None);
     for table in Table::all(admin, target, filter).await? {
-        let written = Box::pin(by_position::mark(&table, &mut horizon)).await?;
+        let written = Box::pin(inference::mark(&table, &mut progress)).await?;
         rows += written.rows;
         failure = failure.or(written.errors.into_values().next());
     }
@@ -129,7 +110,7 @@ pub struct Pass {
 pub struct Marker {
     /// The sent rows for which no receipt could be stored.
     remembered: VecDeque<SentRow>,
-    horizon: Horizon,
+    progress: RelayProgress,
     /// A pass has checked the tables and the stored events without an error.
     is_prepared: bool,
     has_begun: bool,
@@ -138,7 +119,7 @@ pub struct Marker {
 }
 
 impl Marker {
-    /// Takes rows in place of [`write_receipts`], while [`keeps_receipts`] is false.
+    /// Takes rows in place of [`receipts::write_receipts`], while [`keeps_receipts`] is false.
     pub fn remember(&mut self, rows: impl IntoIterator<Item = SentRow>) {
         self.remembered.extend(rows);
         self.remembered.drain(..self.remembered.len().saturating_sub(REMEMBERED_MAX));
@@ -155,7 +136,7 @@ impl Marker {
                         .is_some_and(|history| catch_up::is_due(&history, target))))
     }
 
-    /// Whether the relay's record says that it has left out rows, so that [`LeftOut::find`] is worth a scan.
+    /// Whether the relay's record says that it has left out rows, so that [`super::LeftOut::find`] is worth a scan.
     pub async fn expects_left_out_rows(admin: &Admin, slot: &str) -> Result<bool, Error> {
         Ok(History::read(admin, slot).await?.is_some_and(|history| history.has_undecided_rows()))
     }
@@ -170,7 +151,7 @@ impl Marker {
         is_last: bool,
     ) -> Result<Pass, Error> {
         admin.set(WHAT, SETTINGS).await?;
-        self.horizon.begin_pass(is_last);
+        self.progress.begin_pass(is_last);
         let (has_receipts, mut pass) = (keeps_receipts(admin).await?, Pass::default());
         if !self.has_begun {
             selection::follow(admin, target).await?;
@@ -197,7 +178,7 @@ impl Marker {
         self.consume_remembered(&tables, acknowledged, &mut pass).await;
         let mut failed = 0;
         for table in tables.iter().filter(|table| !has_receipts || table.unique_key().is_none()) {
-            let error = match Box::pin(by_position::mark(table, &mut self.horizon)).await {
+            let error = match Box::pin(inference::mark(table, &mut self.progress)).await {
                 Ok(written) => {
                     pass.has_progressed |= written.rows > 0;
                     failed += written.errors.len() as u64;
@@ -239,7 +220,7 @@ impl Marker {
             table.check().await?;
         }
         if has_receipts {
-            catch_up::adopt_stored_events(admin, target, tables).await?;
+            stored_events::adopt(admin, target, tables).await?;
         }
         if let Some(history) = History::read(admin, target.slot()).await?.filter(is_due) {
             catch_up::issue_receipts(admin, target, tables, &history).await?;
@@ -258,7 +239,7 @@ impl Marker {
     ) -> Result<Pass, Error> {
         let (slot, started, mut has_progressed) = (target.slot(), Instant::now(), false);
         let mut consume = async |batch: Batch| {
-            let outcomes = by_key::mark(tables, &batch.keys(), &mut self.horizon).await;
+            let outcomes = by_key::mark(tables, &batch.keys(), &mut self.progress).await;
             batch.settle(admin, &outcomes).await?;
             has_progressed |= outcomes.contains(&Outcome::Done);
             Ok::<_, Error>(outcomes)
@@ -284,7 +265,7 @@ impl Marker {
         let rows = self.remembered.iter().filter(|row| acknowledged.contains(row.position));
         let keys: Vec<_> = rows.map(|row| serde_json::from_str(&row.key).ok()).collect();
         for keys in keys.chunks(BATCH) {
-            let outcomes = by_key::mark(tables, keys, &mut self.horizon).await;
+            let outcomes = by_key::mark(tables, keys, &mut self.progress).await;
             for error in outcomes.iter().filter_map(Outcome::error) {
                 pass.unmarked = Unmarked { rows: pass.unmarked.rows + 1, error: Some(error.to_owned()) };
             }

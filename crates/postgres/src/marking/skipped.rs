@@ -1,15 +1,13 @@
 //! Records which outbox rows a relay has passed without reading them, and recognizes those rows later.
 
-pub(super) mod history;
-
-use self::history::History;
+use super::history::History;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
+use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::source::backfill::outbox_table::Outbox;
 use crate::sql::quote::literal;
 
 const RECORD: &str = "record the skipped rows";

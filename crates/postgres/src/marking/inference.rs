@@ -3,24 +3,24 @@
 //! This infers delivery from transaction ids. An update gives a row a new id, so the recorded ranges and the event time must
 //! exclude every row that may have been left out.
 
-use super::horizon::Horizon;
+use super::progress::RelayProgress;
 use super::receipts::BATCH;
+use super::skipped::undecided_rows;
 use super::table::{Table, Written, place};
 use crate::error::Error;
-use crate::prune::skipped::undecided_rows;
 
 /// Bounds the memory for the rows of one scan.
 const ROWS_MAX: usize = 100_000;
 
-pub(super) async fn mark(table: &Table<'_>, horizon: &mut Horizon) -> Result<Written, Error> {
+pub(super) async fn mark(table: &Table<'_>, progress: &mut RelayProgress) -> Result<Written, Error> {
     let Table { admin, target, outbox, .. } = table;
     let unmarked = format!("from {} o where {}", outbox.from(), table.mark.is_unmarked);
     let mut all = Written::default();
-    // The horizon writes WAL, which an idle outbox should not cause.
+    // Reading the progress writes WAL, which an idle outbox should not cause.
     if table.query(&format!("select {unmarked} limit 1"), &[]).await?.is_empty() {
         return Ok(all);
     }
-    let finished = horizon.finished_rows(table).await?;
+    let finished = progress.finished_rows(table).await?;
     let undecided = undecided_rows(admin, target.slot(), outbox).await?.unwrap_or_else(|| "false".to_owned());
     let search = format!("select {} {unmarked} and {finished} and not {undecided}", table.select_list());
     loop {

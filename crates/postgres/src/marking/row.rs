@@ -1,0 +1,4 @@
+//! Builds the SQL about one outbox row. A backfill needs it too, so it depends on nothing else in `marking`.
+
+pub(crate) mod key;
+pub(crate) mod mark;
