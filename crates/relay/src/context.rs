@@ -9,6 +9,7 @@ mod telemetry;
 use std::time::Duration;
 
 use crate::ack::AckTracker;
+use crate::marking::SentRow;
 use telemetry::Telemetry;
 
 pub use backoff::Backoff;
@@ -16,8 +17,7 @@ pub use replays::ReplayProgress;
 pub(crate) use replays::Replays;
 pub use settings::{Options, QuarantineScope, Settings, Unrouted};
 pub use telemetry::{
-    Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, SentRow, StuckEvent,
-    TracedEvent,
+    Counters, Delivered, EventSummary, HoldCause, Notice, Outcome, OutcomeKind, StuckEvent, TracedEvent,
 };
 pub(crate) use telemetry::{Record, StuckEvents};
 
@@ -45,14 +45,16 @@ pub(crate) struct Context {
     pub(crate) buffer: BufferUsage,
     pub(crate) replays: Replays,
     pub(crate) telemetry: Telemetry,
+    /// Sent rows that the caller has not taken yet.
+    pub(crate) sent_rows: Vec<SentRow>,
     random: fastrand::Rng,
 }
 
 impl Context {
     pub(crate) fn new(settings: Settings, options: Options) -> Self {
-        let (acks, buffer, replays, telemetry) = Default::default();
+        let (acks, buffer, replays, telemetry, sent_rows) = Default::default();
         let random = fastrand::Rng::with_seed(settings.seed);
-        Self { settings, options, acks, buffer, replays, telemetry, random }
+        Self { settings, options, acks, buffer, replays, telemetry, sent_rows, random }
     }
 
     /// Whether the buffer has reached three quarters of a limit. The rest leaves time to make room before reading

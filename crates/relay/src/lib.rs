@@ -13,6 +13,7 @@
 //! | `context` | Holds what these components share: settings, buffer usage, counters and notices. |
 //! | `ack` | Computes the position that may be acknowledged, and decides when to report it. |
 //! | `mapping` | Builds a message from a row. |
+//! | `marking` | Identifies the row of an event, so that the caller can mark it as published. |
 //! | `outbox` | Reads the columns of outbox rows and operator requests. |
 //! | `message` | Defines the AMQP message, its headers and its limits. |
 //! | `pgoutput` | Defines WAL positions, decodes the replication stream, and assembles streamed transactions. |
@@ -24,6 +25,7 @@ mod ack;
 mod compat;
 mod context;
 mod mapping;
+mod marking;
 mod message;
 mod outbox;
 mod pgoutput;
@@ -56,8 +58,9 @@ pub use compat::*;
 /// What only Postrider's own crates need. These items can change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::context::{EventSummary, SentRow, StuckEvent, TracedEvent};
-    pub use crate::mapping::{EventRow, Item, KeyColumns, ReplayOrigin, RowKey};
+    pub use crate::context::{EventSummary, StuckEvent, TracedEvent};
+    pub use crate::mapping::{EventRow, Item, ReplayOrigin};
+    pub use crate::marking::{KeyColumns, RowKey, SentRow};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
     pub use crate::pgoutput::{AssembleError, Assembler, Committed, Question};
     pub use crate::quarantine::waiting::WaitingStats;

@@ -17,7 +17,6 @@ mod logical;
 mod placeholders;
 mod replay;
 mod row_filter;
-mod row_key;
 mod settings;
 mod shape;
 mod template;
@@ -25,6 +24,7 @@ mod unmappable;
 
 use std::cell::RefCell;
 
+use crate::marking::KeyColumns;
 use crate::message::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, AggregateKey, CAUSATION_ID, EVENT_VERSION, FirstError,
     HeaderTable, HeaderValue, Headers, MappingError, Message, OCCURRED_AT, PAYLOAD_NULL, Parts, Reason,
@@ -44,7 +44,6 @@ pub(crate) use extra_routes::RouteResult;
 pub use placeholders::{PAYLOAD, ROW_HEADERS, TYPE_NAME, known_names};
 pub use replay::ReplayOrigin;
 pub use row_filter::RowFilter;
-pub use row_key::{KeyColumns, RowKey};
 pub use settings::{ExtraRoute, Settings, TableRoute};
 pub use shape::{HeaderKind, HeaderTemplate, HeaderTemplateError, Shape};
 pub use template::{Template, TemplateError};
@@ -66,7 +65,7 @@ pub struct EventRow {
     pub unlisted_type: Option<Box<str>>,
     /// The row was read from its table some time after its commit.
     pub is_copy: bool,
-    /// The JSON of the row's [`RowKey`], if the mapper knows the key of its table.
+    /// The JSON of the row's [`RowKey`](crate::marking::RowKey), if the mapper knows the key of its table.
     pub row_key: Option<Box<str>>,
 }
 

@@ -14,7 +14,7 @@ pub use notice::{HoldCause, Notice};
 pub use outcome::{Outcome, OutcomeKind};
 pub use stuck::StuckEvent;
 pub(crate) use stuck::StuckEvents;
-pub use summary::{EventSummary, SentRow, TracedEvent};
+pub use summary::{EventSummary, TracedEvent};
 
 /// Bounds the memory and log volume of once-only notices, whose keys can come from rows.
 const ONCE_KEYS_MAX: usize = 1000;
@@ -68,8 +68,6 @@ pub(crate) struct Telemetry {
     pub(crate) wants_outcomes: bool,
     /// Sampled events that the caller has not taken yet, or `None` if it does not export traces.
     pub(crate) traced: Option<Vec<TracedEvent>>,
-    /// Sent rows that the caller has not taken yet.
-    pub(crate) sent_rows: Vec<SentRow>,
     pub(crate) stuck: StuckEvents,
     pub(crate) saw_due_without_offset: bool,
     already_logged: BTreeSet<String>,

@@ -1,7 +1,8 @@
 //! Classifies each change of a transaction as an event, an operator request, metadata, or something to
 //! ignore.
 
-use crate::mapping::{EventRow, KeyColumns, Mapping, Settings};
+use crate::mapping::{EventRow, Mapping, Settings};
+use crate::marking::KeyColumns;
 use crate::outbox::{
     Command, Decision, Described, FollowedTable, OperatorRequest, Relation, RelationName, Relations,
 };

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::Scheduler;
 use super::event::{AckTarget, OutstandingEvent};
-use crate::context::{Context, EventSummary, Outcome, OutcomeKind, SentRow, StuckEvent, TracedEvent};
+use crate::context::{Context, EventSummary, Outcome, OutcomeKind, StuckEvent, TracedEvent};
+use crate::marking::SentRow;
 use crate::message::{AGGREGATE_ID, AGGREGATE_TYPE, AggregateKey, HeaderValue, Reason, TRACEPARENT};
 
 /// Bounds the memory of a queued span. The W3C recommends propagating at least this much of a trace state.
@@ -43,7 +44,7 @@ impl OutstandingEvent {
                 traced.extend(self.traced(key, kind));
             }
             if let (OutcomeKind::Delivered | OutcomeKind::Unrouted, Some(key)) = (kind, &self.row_key) {
-                cx.telemetry.sent_rows.push(SentRow { position: self.position, key: key.clone() });
+                cx.sent_rows.push(SentRow { position: self.position, key: key.clone() });
             }
         }
         if cx.telemetry.wants_outcomes {

@@ -143,13 +143,13 @@ impl Relay {
     }
 
     /// Makes the relay note the keys of these tables' rows. The caller must then call [`Self::take_sent_rows`] regularly.
-    pub fn set_key_columns(&mut self, keys: Vec<crate::mapping::KeyColumns>) {
+    pub fn set_key_columns(&mut self, keys: Vec<crate::marking::KeyColumns>) {
         self.mapper.set_key_columns(keys);
     }
 
     /// Removes and returns the rows whose events were sent from memory. The key of a stored event is in its quarantine row.
-    pub fn take_sent_rows(&mut self) -> Vec<crate::context::SentRow> {
-        std::mem::take(&mut self.cx.telemetry.sent_rows)
+    pub fn take_sent_rows(&mut self) -> Vec<crate::marking::SentRow> {
+        std::mem::take(&mut self.cx.sent_rows)
     }
 
     /// Removes and returns the outcomes that [`Options::tracing`](crate::Options::tracing) has collected.

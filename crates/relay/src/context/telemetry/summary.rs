@@ -22,15 +22,6 @@ pub struct EventSummary {
     pub failures: u32,
 }
 
-/// An outbox row whose event the broker has confirmed, or that was given up because no queue is bound for it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SentRow {
-    /// The event's position.
-    pub position: Position,
-    /// The JSON of the row's key.
-    pub key: Box<str>,
-}
-
 /// The outcome of an event that has a sampled trace context.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the names of the fields say what they contain")]

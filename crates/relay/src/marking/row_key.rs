@@ -40,7 +40,7 @@ pub struct RowKey {
 impl KeyColumns {
     /// Returns the JSON of a row's [`RowKey`], or `None` if a key column is missing, NULL or not UTF-8. `cell` looks up a
     /// column by name.
-    pub(super) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Option<Box<str>> {
+    pub(crate) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Option<Box<str>> {
         let text = |name: &str| match cell(name)? {
             Value::Text(bytes) => Some(bytes),
             Value::Null | Value::Unchanged | Value::Binary(_) => None,
