@@ -3,9 +3,9 @@
 //! Each iteration executes the state machine's outputs, then waits for one input or the next deadline. All
 //! decisions about events are made by the state machine.
 
+mod acknowledge;
 mod broker_probe;
 mod handover;
-mod marking;
 mod readiness;
 mod standby_probe;
 
@@ -21,8 +21,8 @@ use tracing::{info, warn};
 
 use super::log_messages;
 use super::maintenance::Maintenance;
+use super::marking::receipt_writer::ReceiptWriter;
 use super::quarantine_worker::QuarantineWorker;
-use super::receipt_writer::ReceiptWriter;
 use super::source::{EventSource, IdScope, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::health::{HealthState, NotReady, SlotFigures, Source};
@@ -30,8 +30,8 @@ use crate::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
 use crate::traces::Traces;
+use acknowledge::RouteGuard;
 use handover::Handover;
-use marking::RouteGuard;
 use readiness::PUBLISH_EVERY;
 use standby_probe::StandbyProbe;
 

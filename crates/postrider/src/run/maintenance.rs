@@ -7,7 +7,6 @@ mod drop_watch;
 mod filter_watch;
 mod monitor;
 mod outbox_pruner;
-mod published_marker;
 mod quarantine_counts;
 mod scheduling;
 mod sweep;
@@ -24,6 +23,7 @@ use postrider_relay::internal::{KeyColumns, SentRow};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::marking::marker;
 use crate::config::Config;
 use crate::health::HealthState;
 use crate::metrics::Metrics;
@@ -45,13 +45,13 @@ pub(super) struct Maintenance {
 }
 
 /// The settings and state of the tasks, which outlive a session.
-struct Context {
-    config: Config,
-    target: RelayTarget,
-    health_state: Arc<HealthState>,
-    metrics: Arc<Metrics>,
+pub(super) struct Context {
+    pub(super) config: Config,
+    pub(super) target: RelayTarget,
+    pub(super) health_state: Arc<HealthState>,
+    pub(super) metrics: Arc<Metrics>,
     next_prune: Cell<Instant>,
-    marker: published_marker::Memory,
+    pub(super) marker: marker::Memory,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
 }
@@ -64,7 +64,7 @@ impl Maintenance {
         metrics: Arc<Metrics>,
     ) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
-        let (config, marker) = (config.clone(), published_marker::Memory::default());
+        let (config, marker) = (config.clone(), marker::Memory::default());
         metrics.set_unmarked_rows(0);
         let monitor = Monitor::new(&config);
         let context = Context { config, target, health_state, metrics, next_prune, marker, quarantine_total };
@@ -86,7 +86,7 @@ impl Maintenance {
         self.server = Some(server.clone());
         self.running = Some(Box::pin(async move {
             let prune = outbox_pruner::run(&context, &server);
-            let mark = published_marker::run(&context, &server);
+            let mark = marker::run(&context, &server);
             let count = quarantine_counts::run(&context, &server);
             Box::pin(join4(prune, mark, count, scheduling::run(&context, &server))).await;
         }));
@@ -95,7 +95,7 @@ impl Maintenance {
     pub(super) fn on_session_end(&mut self) {
         (self.running, self.server) = (None, None);
         self.context.quarantine_total.send_replace(None);
-        published_marker::report(&self.context, None);
+        marker::report(&self.context, None);
     }
 
     /// The relay's target, if it marks rows.
@@ -116,7 +116,7 @@ impl Maintenance {
     pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
         self.running = None;
         match &self.server {
-            Some(server) => published_marker::finish(&self.context, server, limit).await,
+            Some(server) => marker::finish(&self.context, server, limit).await,
             None => self.context.marker.describe_last_count(),
         }
     }

@@ -7,7 +7,7 @@ use postrider_relay::{Lsn, Watermark};
 use tokio::time::timeout;
 
 use super::MainLoop;
-use crate::run::receipt_writer::{ReceiptWriter, Written};
+use crate::run::marking::receipt_writer::{ReceiptWriter, Written};
 use crate::run::source::EventSource;
 
 /// Protects a poller's backlog from a wrong route, which would drop every event and then mark every row.

@@ -11,9 +11,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use super::Context;
 use crate::config::build;
 use crate::output::table::{count, escape, escape_lines};
+use crate::run::maintenance::Context;
 use crate::run::reuse_or_connect;
 
 /// The minimum pause between two passes.
@@ -24,17 +24,17 @@ const IDLE_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// What the task shares with the main loop and with the last pass.
 #[derive(Default)]
-pub(super) struct Memory {
+pub(in crate::run) struct Memory {
     marker: Mutex<Marker>,
     /// The sent rows without a receipt that the marker has not taken yet.
     sent: RefCell<Vec<SentRow>>,
     /// The rows that the latest pass has left, even if its session has ended.
     last_count: Cell<u64>,
-    pub(super) keys: Cell<Option<Vec<KeyColumns>>>,
+    pub(in crate::run) keys: Cell<Option<Vec<KeyColumns>>>,
 }
 
 impl Memory {
-    pub(super) fn add(&self, rows: Vec<SentRow>) {
+    pub(in crate::run) fn add(&self, rows: Vec<SentRow>) {
         let mut sent = self.sent.borrow_mut();
         if sent.len() < REMEMBERED_MAX {
             sent.extend(rows);
@@ -42,7 +42,7 @@ impl Memory {
     }
 
     /// Describes the rows that are left, for a relay that stops without a session.
-    pub(super) fn describe_last_count(&self) -> Option<String> {
+    pub(in crate::run) fn describe_last_count(&self) -> Option<String> {
         let rows = Some(self.last_count.get()).filter(|rows| *rows > 0)?;
         Some(format!(
             "{} had not been marked as published when this relay was last active",
@@ -51,7 +51,7 @@ impl Memory {
     }
 
     /// Starts a session.
-    pub(super) fn clear(&self) {
+    pub(in crate::run) fn clear(&self) {
         *self.marker.try_lock().expect("the task of the previous session has been dropped") =
             Marker::default();
         self.sent.take();
@@ -59,7 +59,7 @@ impl Memory {
 }
 
 /// Periodically marks the delivered rows, if that is configured. Consecutive identical errors are logged only once.
-pub(super) async fn run(context: &Context, server: &Server) {
+pub(in crate::run) async fn run(context: &Context, server: &Server) {
     let Context { config, target, health_state, marker: memory, .. } = context;
     if config.outbox.marking().is_none() {
         return;
@@ -117,14 +117,14 @@ pub(super) async fn run(context: &Context, server: &Server) {
 }
 
 /// Publishes the rows that are left, or `None` if the relay is not active.
-pub(super) fn report(context: &Context, unmarked: Option<Unmarked>) {
+pub(in crate::run) fn report(context: &Context, unmarked: Option<Unmarked>) {
     context.metrics.set_unmarked_rows(unmarked.as_ref().map_or(0, |unmarked| unmarked.rows));
     context.health_state.update_peers(|peers| peers.unmarked = unmarked);
 }
 
 /// Writes the last marks after the relay has stored its final position, so that a poller does not repeat those rows. Describes
 /// the rows that are left, if there may be any.
-pub(super) async fn finish(context: &Context, server: &Server, limit: Duration) -> Option<String> {
+pub(in crate::run) async fn finish(context: &Context, server: &Server, limit: Duration) -> Option<String> {
     context.config.outbox.marking()?;
     let passes = async {
         let admin = Admin::connect(server).await?;

@@ -13,8 +13,8 @@ use postrider_relay::internal::{KeyColumns, SentRow};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::reuse_or_connect;
-use super::source::Session;
+use crate::run::reuse_or_connect;
+use crate::run::source::Session;
 
 /// This many rows are written without waiting for a watermark, which one failing event can hold back for hours.
 const WRITE_AT: usize = 5000;
@@ -26,11 +26,11 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// What the main loop must pass on after a step of the writer.
 #[derive(Default)]
-pub(super) struct Written {
+pub(in crate::run) struct Written {
     /// The keys of the tables, for the state machine.
-    pub(super) keys: Vec<KeyColumns>,
+    pub(in crate::run) keys: Vec<KeyColumns>,
     /// The rows that the marker must remember, because the schema or the role does not allow receipts.
-    pub(super) unstored: Vec<SentRow>,
+    pub(in crate::run) unstored: Vec<SentRow>,
 }
 
 /// A running step, and how many queued rows it covers. It returns the connection for reuse.
@@ -38,7 +38,7 @@ type Step = (usize, LocalBoxFuture<'static, Result<(Option<Admin>, Written), Err
 
 /// The receipts of one session. The default value lets every watermark pass, as is right if marking is off.
 #[derive(Default)]
-pub(super) struct ReceiptWriter {
+pub(in crate::run) struct ReceiptWriter {
     session: Option<(Server, RelayTarget)>,
     connection: Option<Admin>,
     /// The state machine does not know the tables' keys yet.
@@ -55,37 +55,37 @@ pub(super) struct ReceiptWriter {
 }
 
 impl ReceiptWriter {
-    pub(super) fn new(target: &RelayTarget, session: &Session) -> Self {
+    pub(in crate::run) fn new(target: &RelayTarget, session: &Session) -> Self {
         let session = Some((session.server.clone(), marking::with_followed_tables(target, &session.tables)));
         Self { session, lacks_keys: true, ..Self::default() }
     }
 
     /// Whether the relay may begin to read events, from the source or from the quarantine table.
-    pub(super) fn is_prepared(&self) -> bool {
+    pub(in crate::run) fn is_prepared(&self) -> bool {
         !self.lacks_keys
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(in crate::run) fn has_room(&self) -> bool {
         self.queued.len() < QUEUED_MAX
     }
 
     /// Whether every watermark has been passed on.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::run) fn is_idle(&self) -> bool {
         self.latest.is_none() && self.covered.is_none()
     }
 
     /// The number of sent rows that have no receipt yet.
-    pub(super) fn queued_rows(&self) -> u64 {
+    pub(in crate::run) fn queued_rows(&self) -> u64 {
         self.queued.len() as u64
     }
 
     /// Why the last step has failed, if it has.
-    pub(super) fn error(&self) -> Option<&str> {
+    pub(in crate::run) fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
 
     /// Queues the sent rows, and a watermark that covers no other unstored row.
-    pub(super) fn add(&mut self, rows: Vec<SentRow>, watermark: Option<Watermark>) {
+    pub(in crate::run) fn add(&mut self, rows: Vec<SentRow>, watermark: Option<Watermark>) {
         self.queued.extend(rows);
         self.latest = watermark.or(self.latest);
         if self.queued.is_empty() && self.latest.is_some() {
@@ -94,17 +94,17 @@ impl ReceiptWriter {
     }
 
     /// Returns each watermark that may be acknowledged, once.
-    pub(super) fn take_watermark(&mut self) -> Option<Watermark> {
+    pub(in crate::run) fn take_watermark(&mut self) -> Option<Watermark> {
         self.stored.0.filter(|_| std::mem::take(&mut self.stored.1))
     }
 
     /// The highest watermark that may be acknowledged.
-    pub(super) fn last_watermark(&self) -> Option<Watermark> {
+    pub(in crate::run) fn last_watermark(&self) -> Option<Watermark> {
         self.stored.0
     }
 
     /// Performs the next step, or waits forever if there is none. A step that fails is repeated by the next call. Cancel safe.
-    pub(super) async fn next(&mut self) -> Written {
+    pub(in crate::run) async fn next(&mut self) -> Written {
         if self.running.is_none() {
             self.running = self.start();
         }
