@@ -389,7 +389,7 @@ impl Transaction<'_> {
             Task::Refresh(refresh) => self.refresh(refresh).await?,
             Task::AutoRetry => self.auto_retry().await?,
             Task::Page { busy, busy_rows, rows, bytes } => self.page(busy, busy_rows, *rows, *bytes).await?,
-            Task::Delivered(positions) => self.mark_delivered(positions).await?,
+            Task::Delivered(positions) => self.record_delivered(positions).await?,
             Task::PutBack(row, cause) => self.park_again(row, *cause).await?,
             Task::Prune { after, keep } => self.prune(*after, *keep).await?,
             Task::Read { units, rows, bytes } => self.read(units, *rows, *bytes).await?,

@@ -141,7 +141,7 @@ impl Quarantine {
     /// has left memory undelivered, and when the number of quarantined rows has been corrected.
     fn look_for_released_rows(&mut self) {
         if self.index.undelivered > 0 {
-            self.retries.mark_more();
+            self.retries.note_more();
         }
     }
 

@@ -4,7 +4,7 @@
 //! The keys come from the table, so they have no hash. Their rows are therefore marked only once the relays have passed them,
 //! and only if they match the filter.
 
-use super::history::{History, Marks, Range};
+use super::history::{History, MarkingRecord, Range};
 use super::receipts::RECEIPTS_MAX;
 use super::selection::{has_new_mark, marked_column};
 use super::skipped::undecided_rows;
@@ -32,7 +32,7 @@ pub(super) async fn issue_receipts(
     let is_unfiltered = history.selection.as_ref().is_some_and(|selection| selection.only.is_empty());
     for table in tables {
         let Some(key) = table.unique_key() else { continue };
-        let finished = if history.marks.is_none() {
+        let finished = if history.marking.is_none() {
             // The rows that the earlier release was about to mark.
             undecided_rows(admin, slot, &table.outbox)
                 .await?
@@ -61,7 +61,7 @@ pub(super) async fn issue_receipts(
             range.closed |= ranges.contains(&&*range);
         }
         if is_new {
-            now.marks = Some(Marks { column: marked_column(target), ..Marks::default() });
+            now.marking = Some(MarkingRecord { column: marked_column(target), ..MarkingRecord::default() });
         }
     })
     .await

@@ -57,7 +57,7 @@ pub(crate) struct Selection {
 
 /// The mark for which the relay has been writing receipts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Marks {
+pub(crate) struct MarkingRecord {
     /// The column, which is empty if rows are deleted, or `None` if marking is off.
     pub(crate) column: Option<String>,
     /// The relay has never run without that mark, so it has not sent a row that has neither a mark nor a receipt.
@@ -71,7 +71,7 @@ pub(crate) struct Marks {
 enum Entry {
     Range(Range),
     Selection { selection: Selection },
-    Marks { marks: Marks },
+    Marking { marks: MarkingRecord },
     Decision { given_up: bool },
     Unknown(Value),
 }
@@ -83,7 +83,7 @@ pub(crate) struct History {
     /// `None` if it is not known which rows the relay has selected.
     pub(crate) selection: Option<Selection>,
     /// `None` until a relay that an earlier release has set up begins to write receipts.
-    pub(crate) marks: Option<Marks>,
+    pub(crate) marking: Option<MarkingRecord>,
     /// `init --existing skip` has given up the ranges that do not say whether they were.
     has_decision: bool,
     had_backfill: bool,
@@ -131,7 +131,7 @@ impl History {
             match entry {
                 Entry::Range(range) => history.ranges.push(range),
                 Entry::Selection { selection } => history.selection = Some(selection),
-                Entry::Marks { marks } => history.marks = Some(marks),
+                Entry::Marking { marks } => history.marking = Some(marks),
                 Entry::Decision { given_up } => history.has_decision |= given_up,
                 Entry::Unknown(value) => history.unknown.push(value),
             }
@@ -142,7 +142,7 @@ impl History {
     fn to_json(&self) -> String {
         let mut entries: Vec<_> = self.ranges.iter().map(|range| json!(range)).collect();
         entries.extend(self.selection.iter().map(|selection| json!({"selection": selection, "empty": true})));
-        entries.extend(self.marks.iter().map(|marks| json!({"marks": marks, "empty": true})));
+        entries.extend(self.marking.iter().map(|marks| json!({"marks": marks, "empty": true})));
         entries.extend(self.has_decision.then(|| json!({"given_up": true, "empty": true})));
         entries.extend(self.unknown.iter().cloned());
         Value::from(entries).to_string()
@@ -174,7 +174,7 @@ impl History {
     }
 
     pub(crate) fn set_lacks_route(&mut self, lacks_route: bool) {
-        if let Some(marks) = &mut self.marks {
+        if let Some(marks) = &mut self.marking {
             marks.lacks_route = lacks_route;
         }
     }

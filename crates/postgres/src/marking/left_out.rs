@@ -67,7 +67,7 @@ impl LeftOut {
         let has_receipts = has_receipts(admin, "select").await?;
         // The relay is about to write the receipts of rows that are given up.
         if has_receipts
-            && history.marks.is_some()
+            && history.marking.is_some()
             && !history.newly_given_up().is_empty()
             && purpose == Purpose::Warning
         {
@@ -76,7 +76,9 @@ impl LeftOut {
         let can_be_backfilled = has_receipts
             && inspection.backfill().is_some()
             && history.newly_given_up().is_empty()
-            && history.marks.is_some_and(|marks| marks.since_set_up && marks.column == marked_column(target))
+            && history
+                .marking
+                .is_some_and(|marks| marks.since_set_up && marks.column == marked_column(target))
             && tables.iter().all(|table| table.unique_key().is_some());
         // `init` sets a relay up again if it has never run.
         let can_be_backfilled =

@@ -1,6 +1,6 @@
 //! Records which rows the settings select, because a row that was left out must not count as delivered when it is selected later.
 
-use super::history::{History, Marks, Selection};
+use super::history::{History, MarkingRecord, Selection};
 use super::row::key::has_receipts;
 use super::row::mark::Mark;
 use super::skipped::Skipped;
@@ -32,10 +32,13 @@ pub async fn record_set_up(
     target: &RelayTarget,
     skipped: Option<Skipped<'_>>,
 ) -> Result<(), Error> {
-    let marks =
-        Marks { column: marked_column(target), since_set_up: target.marking().is_some(), lacks_route: false };
+    let record = MarkingRecord {
+        column: marked_column(target),
+        since_set_up: target.marking().is_some(),
+        lacks_route: false,
+    };
     History::update(admin, target.slot(), |history| {
-        (history.selection, history.marks) = (Some(describe(target)), Some(marks.clone()));
+        (history.selection, history.marking) = (Some(describe(target)), Some(record.clone()));
     })
     .await?;
     if let Some(rows) = skipped {
@@ -102,11 +105,14 @@ pub async fn record_start_without_marks(admin: &Admin, target: &RelayTarget) -> 
     if target.marking().is_some() {
         return Ok(());
     }
-    let Some(History { selection: Some(old), marks, .. }) = History::read(admin, target.slot()).await? else {
+    let Some(History { selection: Some(old), marking: record, .. }) =
+        History::read(admin, target.slot()).await?
+    else {
         return Ok(());
     };
-    if marks != Some(Marks::default()) {
-        History::update(admin, target.slot(), |history| history.marks = Some(Marks::default())).await?;
+    if record != Some(MarkingRecord::default()) {
+        History::update(admin, target.slot(), |history| history.marking = Some(MarkingRecord::default()))
+            .await?;
     }
     if old.only == describe(target).only { Ok(()) } else { follow(admin, target).await }
 }
@@ -121,8 +127,8 @@ pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> 
     if target.marking().is_none() {
         return Ok(());
     }
-    let marks = History::read(admin, target.slot()).await?.and_then(|history| history.marks);
-    if !marks.is_some_and(|marks| marks.lacks_route) {
+    let record = History::read(admin, target.slot()).await?.and_then(|history| history.marking);
+    if !record.is_some_and(|record| record.lacks_route) {
         return Ok(());
     }
     let what = "init has not finished, and none of the existing rows is known to have reached a queue";
@@ -133,8 +139,8 @@ pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> 
 /// Records that receipts are being discarded, so that `init --existing publish` does not take their rows for unsent ones.
 pub(super) async fn record_lost_receipts(admin: &Admin, slot: &str) -> Result<(), Error> {
     History::update(admin, slot, |history| {
-        if let Some(marks) = &mut history.marks {
-            marks.since_set_up = false;
+        if let Some(record) = &mut history.marking {
+            record.since_set_up = false;
         }
     })
     .await
@@ -150,12 +156,12 @@ fn has_wider_filter(old: &Selection, new: &Selection) -> bool {
     !(old.only.is_empty() || old.only == new.only)
 }
 
-/// The value of [`Marks::column`] for the current settings.
+/// The value of [`MarkingRecord::column`] for the current settings.
 pub(super) fn marked_column(target: &RelayTarget) -> Option<String> {
     target.marking().map(|marking| marking.column().unwrap_or_default().to_owned())
 }
 
 /// Whether the relay has not written receipts for the configured mark before.
 pub(super) fn has_new_mark(history: &History, target: &RelayTarget) -> bool {
-    history.marks.as_ref().is_none_or(|marks| marks.column != marked_column(target))
+    history.marking.as_ref().is_none_or(|record| record.column != marked_column(target))
 }

@@ -41,8 +41,8 @@ const STORED: &str =
     "select from (select state from postrider.quarantine where outbox_id = c.outbox_id::text offset 0) q";
 
 /// Reads how far the relays have come. Call it before a sweep, so that the sweep sees every event that was stored by then.
-async fn horizon(admin: &Admin, target: &RelayTarget) -> Result<Row, Error> {
-    let statement = include_str!("cancellations/horizon.sql");
+async fn relay_progress(admin: &Admin, target: &RelayTarget) -> Result<Row, Error> {
+    let statement = include_str!("cancellations/relay_progress.sql");
     let tables: Vec<String> = target.tables().iter().map(ToString::to_string).collect();
     let parameters: [Parameter<'_>; 1] = [(&tables, Type::TEXT_ARRAY)];
     Ok(admin.query_within(WHAT, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await?.remove(0))
@@ -84,7 +84,7 @@ pub async fn sweep_timers(admin: &Admin, target: &RelayTarget) -> Result<Remaini
     if batches.is_empty() {
         return Ok(Remaining::default());
     }
-    let xid = horizon(admin, target).await?.get::<_, i64>("xid").to_string();
+    let xid = relay_progress(admin, target).await?.get::<_, i64>("xid").to_string();
     for (first, end) in &batches {
         retry_while_locked(admin, WHAT, include_str!("cancellations/delete_timers.sql"), &[&xid, first, end])
             .await?;
@@ -98,20 +98,20 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
     if batches.is_empty() {
         return Ok(Remaining::default());
     }
-    let horizon = horizon(admin, target).await?;
+    let progress = relay_progress(admin, target).await?;
     // A replay may have copied rows that were deleted since.
     let is_replaying = "select from postrider.command where verb = 'start_replay' and requested_at > now() - interval '1 day'";
-    if !horizon.get::<_, bool>("lists_all_tables")
+    if !progress.get::<_, bool>("lists_all_tables")
         || admin.exists(WHAT, Operation::Relay, is_replaying, &[]).await?
     {
         return Ok(Remaining { records: 1, unexamined: 1 });
     }
     // A promoted standby may resend recent events.
-    let grace = if horizon.get("has_standbys") { "1 hour" } else { "0" };
+    let grace = if progress.get("has_standbys") { "1 hour" } else { "0" };
     let passed = format!(
         "{} < {} and c.at < now() - interval '{grace}' and not exists ({is_replaying})",
         full_xid("c.xmin"),
-        horizon.get::<_, i64>("xid")
+        progress.get::<_, i64>("xid")
     );
     let (mut superseded, mut unused) =
         (SUPERSEDED.to_owned(), format!("not exists ({STORED} where q.state not in {FINAL})"));
@@ -132,7 +132,7 @@ pub async fn sweep_cancellations(admin: &Admin, target: &RelayTarget) -> Result<
             let batch = format!("c.ctid >= '{first}' and c.ctid < '{end}'");
             let delete =
                 format!("delete from postrider.cancellation c where {batch} and {passed} and {condition}");
-            let statement = if horizon.get("may_delete_events") { with_events(&delete) } else { delete };
+            let statement = if progress.get("may_delete_events") { with_events(&delete) } else { delete };
             retry_while_locked(admin, WHAT, &statement, &[]).await?;
         }
     }

@@ -166,7 +166,7 @@ impl Transaction<'_> {
     }
 
     /// Marks confirmed rows as delivered.
-    pub(super) async fn mark_delivered(&self, positions: &[Position]) -> Result<TaskOutput, Error> {
+    pub(super) async fn record_delivered(&self, positions: &[Position]) -> Result<TaskOutput, Error> {
         let rows =
             self.for_each(DELIVERED, positions, &[(&self.owner.follows_decisions, Type::BOOL)]).await?;
         Ok(TaskOutput::Changed { rows, aggregates: self.unblocked_aggregates(&[], positions).await? })

@@ -47,20 +47,20 @@ impl Mapping {
         };
         let extra_routes = |results: Vec<RouteResult>| match destination {
             Some(_) => Vec::new(),
-            None => results.into_iter().map(|result| self.mark_replayed(result, redirect)).collect(),
+            None => results.into_iter().map(|result| self.label_replayed(result, redirect)).collect(),
         };
         let row = self.map_row(&layout, &values, position, true);
         let result = match row.result {
             Ok(Mapped { message, aggregate, dropped_headers, further }) => {
                 let (aggregate, further) = (ordered_by(aggregate), extra_routes(further));
-                match self.mark_replayed(Ok(message), redirect) {
+                match self.label_replayed(Ok(message), redirect) {
                     Ok(message) => Ok(Mapped { message, aggregate, dropped_headers, further }),
                     Err(row) => Err(UnmappableRow { aggregate: Some(aggregate), further, ..row }),
                 }
             }
             Err(row) => {
                 let (aggregate, further) = (row.aggregate.map(ordered_by), extra_routes(row.further));
-                Err(self.mark_unmappable(UnmappableRow { aggregate, further, ..row }, redirect))
+                Err(self.label_unmappable(UnmappableRow { aggregate, further, ..row }, redirect))
             }
         };
         // A copy for another destination does not reach the event's consumers, so it does not mark the row.
@@ -78,8 +78,8 @@ impl Mapping {
     }
 
     /// Adds the replay header and applies the redirection, if any.
-    fn mark_replayed(&self, result: RouteResult, redirect: Redirect<'_>) -> RouteResult {
-        let marked = result.and_then(|message| {
+    fn label_replayed(&self, result: RouteResult, redirect: Redirect<'_>) -> RouteResult {
+        let labeled = result.and_then(|message| {
             let mut headers = HeaderTable::default();
             message.headers().for_each(|(name, value)| headers.push(name, value));
             headers.push(REPLAY, self.properties.flag());
@@ -93,12 +93,12 @@ impl Mapping {
                 UnmappableRow { draft: Box::new((&message).into()), ..UnmappableRow::new(reason, detail) }
             })
         });
-        marked.map_err(|row| self.mark_unmappable(row, redirect))
+        labeled.map_err(|row| self.label_unmappable(row, redirect))
     }
 
     /// Adds the replay header and the redirection to the message that the quarantine stores. The
     /// `replay` command uses the header to find that message.
-    fn mark_unmappable(&self, mut row: UnmappableRow, redirect: Redirect<'_>) -> UnmappableRow {
+    fn label_unmappable(&self, mut row: UnmappableRow, redirect: Redirect<'_>) -> UnmappableRow {
         row.draft.headers.push((REPLAY.into(), self.properties.flag().owned()));
         if redirect.queue.is_some() {
             let route =

@@ -82,7 +82,7 @@ impl Scheduler {
     }
 
     /// Sets [`OutstandingEvent::was_rejected`] for the head of one of [`Self::rejected`].
-    pub(crate) fn mark_rejected(&mut self, id: AggregateId) {
+    pub(crate) fn set_rejected(&mut self, id: AggregateId) {
         self.aggregates.head_mut(id).was_rejected = true;
     }
 

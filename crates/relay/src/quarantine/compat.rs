@@ -40,7 +40,7 @@ impl Quarantine {
         match action {
             OperatorAction::Retry => {
                 self.index.set_releasing(aggregates, true);
-                self.retries.mark_more();
+                self.retries.note_more();
                 // An operator who retries has probably fixed a route.
                 scheduler.probe_routes_now(now);
             }

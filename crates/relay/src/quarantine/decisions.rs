@@ -280,7 +280,7 @@ impl Quarantine {
         }
         let keys: Vec<_> = aggregates.iter().map(|(key, _)| *key).collect();
         self.retries.on_request(request, &keys);
-        self.retries.mark_more();
+        self.retries.note_more();
         self.waiting.on_erased(&keys);
         match verb {
             // An operator who retries has probably fixed a route.

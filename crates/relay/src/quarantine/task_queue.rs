@@ -190,7 +190,7 @@ impl TaskQueue {
                     retries.next_page(now, waiting.loaded_independent_rows()).map(read)
                 }
                 0 => None,
-                1 => mark_delivered(retries.take_delivered()),
+                1 => record_delivered(retries.take_delivered()),
                 2 => other(waiting).map(read),
                 _ if front_cancels && !(self.cancel_started && cancel_finished) => None,
                 _ => self.next_item(index, retries),
@@ -207,7 +207,7 @@ impl TaskQueue {
         let changes_state =
             matches!(self.items.front()?, Item::AutoRetry | Item::PutBack(..) | Item::Request(..));
         // Mark confirmed rows first, so that they are not parked or discarded with the rest.
-        if changes_state && let Some(first) = mark_delivered(retries.take_delivered()) {
+        if changes_state && let Some(first) = record_delivered(retries.take_delivered()) {
             return Some(first);
         }
         self.cancel_started = false;
@@ -318,7 +318,7 @@ fn cancelling_request(item: &Item) -> Option<(OperatorAction, &Request)> {
     }
 }
 
-fn mark_delivered(rows: Vec<RetriedRow>) -> Option<(Task, OnFinish)> {
+fn record_delivered(rows: Vec<RetriedRow>) -> Option<(Task, OnFinish)> {
     let positions: Vec<_> = rows.iter().map(|row| row.position).collect();
     (!rows.is_empty()).then_some((Task::Delivered(positions), OnFinish::UnloadRows(rows)))
 }

@@ -38,7 +38,7 @@ impl Quarantine {
                 self.index.load(&parked, undelivered, page);
                 self.decisions.start_after(last_decision, discarded, *erased);
                 if released {
-                    self.retries.mark_more();
+                    self.retries.note_more();
                 }
             }
             (TaskOutput::Positions(page), ..) => self.index.add_page(page),
@@ -55,7 +55,7 @@ impl Quarantine {
             (TaskOutput::Changed { rows, aggregates }, Task::AutoRetry, _) => {
                 self.auto_retry.finish(now, cx.settings.backoff.max);
                 self.index.set_releasing(aggregates, true);
-                self.retries.mark_more();
+                self.retries.note_more();
                 if rows > 0 {
                     scheduler.probe_routes_now(now);
                 }
@@ -156,7 +156,7 @@ impl Quarantine {
         cx.buffer.last_progress = now;
         for EventToQuarantine { event, aggregate, key, failure, .. } in rows {
             if key.is_some_and(|key| self.index.is_releasing(key)) {
-                self.retries.mark_more();
+                self.retries.note_more();
             }
             *cx.telemetry.counters.quarantined.entry(failure.reason).or_default() += 1;
             event.record(cx, aggregate.as_ref(), OutcomeKind::Quarantined(failure.reason));

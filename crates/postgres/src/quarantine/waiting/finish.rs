@@ -64,11 +64,11 @@ impl Transaction<'_> {
         }
         // An operator may have released, cancelled or erased a row while its event was at the broker. The confirm
         // overrides that, and the row is kept because the command reads the result from it.
-        let mark = format!(
+        let update = format!(
             "update postrider.quarantine p set state = {Delivered}, changed_at = now()
              from {NAMED} where p.ctid = q.place and q.state <> {Delivered} returning q.state, 0 as size"
         );
-        let statement = format!("with marked as ({mark}) select {COUNTS} from marked");
+        let statement = format!("with updated as ({update}) select {COUNTS} from updated");
         let marked = self.query(&statement, &named, counts).await?.pop().unwrap_or_default();
         self.count(RowCounts { quarantined: -marked.quarantined, ..RowCounts::default() });
         Ok(())

@@ -25,7 +25,7 @@ static AFTER: Sql = sql! {"
 from postrider.quarantine q
 where slot = $1 and state = {Scheduled} and (due_at, commit_lsn, index) > ($2, $3, $4)"};
 
-const MARK_CANCELLED: &str = "
+const RECORD_CANCELLED: &str = "
 update postrider.quarantine set state = 'cancelled', changed_at = now()
 where slot = $1 and commit_lsn = $2 and index = $3";
 
@@ -144,7 +144,7 @@ impl Transaction<'_> {
         let positions = |is_cancelled: bool| -> Vec<_> {
             rows.iter().filter(|row| row.is_cancelled == is_cancelled).map(|row| row.position).collect()
         };
-        let cancelled = self.for_each(MARK_CANCELLED, &positions(true), &[]).await?;
+        let cancelled = self.for_each(RECORD_CANCELLED, &positions(true), &[]).await?;
         self.count(RowCounts { scheduled: -cancelled.cast_signed(), ..RowCounts::default() });
         let (lsns, indexes) = position::of_all(&positions(false));
         if lsns.is_empty() {

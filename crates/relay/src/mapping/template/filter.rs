@@ -76,7 +76,7 @@ impl Filter {
                 return text.truncate(end);
             }
             Filter::Name => {
-                let begin = text[at..].rfind(['.', '+']).map_or(at, |mark| at + mark + 1);
+                let begin = text[at..].rfind(['.', '+']).map_or(at, |separator| at + separator + 1);
                 return text.replace_range(at..begin, "");
             }
             Filter::Colon => {
@@ -84,13 +84,14 @@ impl Filter {
                 return text.replace_range(at + dot..=at + dot, ":");
             }
             Filter::Prefix(prefix) => return text.insert_str(at, prefix),
-            Filter::Before(mark) => {
-                let end = text[at..].find(&**mark).map_or(text.len(), |found| at + found);
+            Filter::Before(separator) => {
+                let end = text[at..].find(&**separator).map_or(text.len(), |found| at + found);
                 return text.truncate(end);
             }
             Filter::Replace(from, to) => text[at..].replace(&**from, to),
-            Filter::After(mark) => {
-                let begin = text[at..].find(&**mark).map_or(text.len(), |found| at + found + mark.len());
+            Filter::After(separator) => {
+                let begin =
+                    text[at..].find(&**separator).map_or(text.len(), |found| at + found + separator.len());
                 return text.replace_range(at..begin, "");
             }
         };

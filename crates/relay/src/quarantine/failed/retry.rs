@@ -48,7 +48,7 @@ pub(crate) struct RetryBatch {
 
 impl RetryBatch {
     /// Notes that the table may contain more released rows.
-    pub(crate) fn mark_more(&mut self) {
+    pub(crate) fn note_more(&mut self) {
         self.more = true;
     }
 
@@ -112,7 +112,7 @@ impl RetryBatch {
             let ids: BTreeSet<_> =
                 scheduler.rejected().filter(|(_, head)| is_released(head)).map(|(id, _)| id).collect();
             for id in &ids {
-                scheduler.mark_rejected(*id);
+                scheduler.set_rejected(*id);
             }
             scheduler.cancel(&ids);
         }
@@ -124,7 +124,7 @@ impl RetryBatch {
         let unit = unit_of(&head.retried_row().expect("a released event has a row"));
         self.unload(rows);
         if !head.was_rejected {
-            return self.mark_more();
+            return self.note_more();
         }
         let route = head.message().and_then(|message| self.turns.route_of(message));
         self.turns.reject(unit, route, Failures::of(head), |failures| now + cx.backoff(failures));
@@ -253,7 +253,7 @@ mod tests {
             fault: None,
         };
         let mut batch = RetryBatch::default();
-        batch.mark_more();
+        batch.note_more();
         assert!(batch.next_page(Duration::ZERO, std::iter::empty()).is_some());
         let events = batch.load(vec![row(1), row(2)], false, usize::MAX).remove(0);
         batch.unload(events[0].retried_row());

@@ -111,7 +111,7 @@ impl WaitingRows {
         busy.retain(|id| may_spill(scheduler, *id));
         for id in rejected {
             if may_spill(scheduler, id) {
-                scheduler.mark_rejected(id);
+                scheduler.set_rejected(id);
                 busy.push(id);
             }
         }
