@@ -118,6 +118,8 @@ grant select on postrider.command, postrider.relay, postrider.quarantine, postri
 -- Operators can correct a quarantined message. They change its state only through postrider.decide.
 grant update (exchange, routing_key, message_id, event_type, correlation_id, content_type, timestamp_s, headers, body, further)
     on postrider.quarantine to postrider_operator;
+-- A message that is rebuilt from a corrected outbox row gets the hash of that row, so that the row is marked.
+grant update (row_key) on postrider.quarantine to postrider_operator;
 -- A request that brings events along (`postrider replay`) is deleted as soon as it stands in the log.
 grant insert, delete on postrider.command to postrider_operator;
 

@@ -134,7 +134,7 @@ create table if not exists postrider.relay (
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N, "handled": N}}
-    skipped           jsonb,                -- the rows that were not sent; see crates/postgres/src/prune/skipped/history.rs
+    skipped           jsonb,                -- the rows that were not sent; see crates/postgres/src/marking/history.rs
     resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
@@ -349,13 +349,15 @@ end if;
 -- Writes the receipt of a stored event in the transaction that finishes it, whichever release or command does that. A relay
 -- deletes a waiting or scheduled row when it has delivered it. `postrider slot forget` also deletes such rows, but only after
 -- the relay's record.
+--
+-- The function runs as its owner, so that no receipt is lost for lack of a privilege. The id finds the row if a migration has
+-- replaced its key.
 create or replace function postrider.issue_receipt() returns trigger
-language plpgsql set search_path = pg_catalog, pg_temp as $$
+language plpgsql security definer set search_path = pg_catalog, pg_temp as $$
 begin
-    if has_table_privilege('postrider.receipt', 'insert') then
-        insert into postrider.receipt (slot, commit_lsn, index, row_key)
-        select old.slot, old.commit_lsn, old.index, old.row_key from postrider.relay r where r.slot = old.slot;
-    end if;
+    insert into postrider.receipt (slot, commit_lsn, index, row_key)
+    select old.slot, old.commit_lsn, old.index, jsonb_build_object('id', old.outbox_id) || old.row_key
+    from postrider.relay r where r.slot = old.slot;
     if tg_op = 'DELETE' then
         return old;
     end if;
@@ -364,6 +366,8 @@ begin
 end
 $$;
 comment on function postrider.issue_receipt() is 'Internal: writes the receipt of a stored event that is delivered or given up.';
+
+revoke execute on function postrider.issue_receipt from public;
 
 if not exists (select from pg_trigger t join pg_proc p on p.oid = t.tgfoid
     where p.pronamespace = to_regnamespace('postrider') and p.proname = 'issue_receipt' and t.tgenabled = 'O'

@@ -20,6 +20,7 @@ pub(crate) mod untrusted_code;
 
 pub(crate) use coverage::{coverage, record_slot_gap};
 pub use local_times::{check_event_times, check_time_column};
+pub(crate) use local_times::{local_zone, with_default_zone};
 pub(crate) use own_tables::own_table_problems;
 pub use own_tables::{blame_own_tables, polling_warnings};
 pub use recorded_relays::{Intent, check_configuration};

@@ -10,6 +10,7 @@ use crate::connect::admin::Admin;
 use crate::connect::rehearsal::{SCRATCH_SLOT, require_effect};
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::marking::row::key::TableKey;
 use crate::outbox_table::Outbox;
 use crate::preflight::relay_row;
 use crate::preflight::source_kind::Source;
@@ -294,6 +295,11 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                 } else {
                     needs.table(&outbox.name, &["select", "update", "delete"]);
                 }
+                if let Some(key) = TableKey::find(admin, target, &outbox).await? {
+                    for schema in key.used_schemas(admin, &outbox).await? {
+                        needs.schema(&schema);
+                    }
+                }
                 identifying_expressions(&outbox)
             }
             Feature::Canary => continue,
@@ -318,7 +324,9 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
                 needs.table(archive, &["insert"]);
             }
         }
-        Feature::Marking(_) => {}
+        Feature::Marking(_) => {
+            needs.table(&TableName::ours("receipt"), &["select", "insert", "update", "delete"])
+        }
         Feature::Canary => needs.function(admin, "pg_catalog.pg_logical_emit_message").await?,
     }
     needs.check(admin).await
@@ -339,6 +347,14 @@ impl Requirements {
         });
     }
 
+    fn schema(&mut self, name: &str) {
+        let has_usage = format!(
+            "(select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = {})",
+            literal(name)
+        );
+        self.privilege(has_usage, "usage", &format!("schema {}", quoted(name)));
+    }
+
     fn table(&mut self, table: &TableName, privileges: &[&str]) {
         let (schema, name) = (literal(&table.schema), literal(&table.table));
         // A cast to regclass would need USAGE on the schema.
@@ -346,9 +362,7 @@ impl Requirements {
             "(select c.oid from pg_class c join pg_namespace n on n.oid = c.relnamespace
               where n.nspname = {schema} and c.relname = {name})"
         );
-        let has_usage =
-            format!("(select has_schema_privilege(oid, 'usage') from pg_namespace where nspname = {schema})");
-        self.privilege(has_usage, "usage", &format!("schema {}", quoted(&table.schema)));
+        self.schema(&table.schema);
         for &privilege in privileges {
             let function =
                 if privilege == "update" { "has_any_column_privilege" } else { "has_table_privilege" };

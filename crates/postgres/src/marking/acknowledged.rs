@@ -32,6 +32,12 @@ impl Acknowledged {
         Ok(Self { below: inspection.slot_position().unwrap_or_default(), backfill })
     }
 
+    /// The commit LSN below which all events are acknowledged.
+    pub(super) fn complete_below(self) -> Lsn {
+        let unfinished = self.backfill.filter(|(_, done)| *done < u64::from(u32::MAX));
+        unfinished.map_or(self.below, |(lsn, _)| lsn.min(self.below))
+    }
+
     /// Whether the event at `position` is acknowledged.
     pub(super) fn contains(self, position: Position) -> bool {
         match self.backfill {

@@ -1,164 +1,145 @@
-//! Marks the rows that receipts name.
-//!
-//! A row that still has the content of its event is marked at once. Any other row was either updated or is a new one that
-//! reuses the key. It is marked once the relay has passed it, because a new row has then been delivered, stored or filtered.
+//! Decides by which columns the row of each receipt is looked up. A migration may have changed the key since its event was read.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use postrider_relay::Role;
 use postrider_relay::internal::RowKey;
-use tokio_postgres::Row;
 
+use super::apply::apply;
+use super::budget::Budget;
+use super::outcome::{DropCause, Outcome};
 use super::progress::RelayProgress;
-use super::receipts::Outcome;
 use super::row::key::TableKey;
-use super::selection::record_lost_receipts;
-use super::table::{Table, isolate_failures, place};
+use super::table::Table;
 use crate::error::Error;
-use crate::preflight::schema_level::SchemaLevel;
 
-/// Returns a row if a relay other than $1 may read the table with OID $2. An old schema lacks the column `coverage`.
-const IS_SHARED: &str = "select from postrider.relay r
-    where r.slot <> $1 and (to_jsonb(r) -> 'coverage' -> 'relations' ? $2) is not false";
+/// Receipts of one table whose keys have the same form, so that one statement finds their rows.
+struct Group<'a> {
+    table: &'a Table<'a>,
+    keys: Vec<RowKey>,
+    /// The index of each key in the batch.
+    indexes: Vec<usize>,
+}
 
-/// A receipt's key, with its index in the batch.
-type Item<'a> = (usize, &'a RowKey);
-
-/// Marks the rows, and returns an outcome for each key. A key of another table waits for a relay that lists it.
+/// Marks the rows, and returns an outcome for each key. `None` stands for a malformed one.
 pub(super) async fn mark(
     tables: &[Table<'_>],
     keys: &[Option<RowKey>],
     progress: &mut RelayProgress,
+    budget: &mut Budget,
 ) -> Vec<Outcome> {
-    let mut outcomes = vec![Outcome::Done; keys.len()];
-    let mut groups = BTreeMap::<_, Vec<Item<'_>>>::new();
-    for (at, key) in keys.iter().enumerate().filter_map(|(at, key)| Some((at, key.as_ref()?))) {
-        let by_name = tables.iter().position(|table| table.outbox.name.to_string() == key.table);
-        if let Some(table) = by_name.or_else(|| tables.iter().position(|table| table.outbox.oid == key.oid)) {
-            groups.entry((table, key.key.keys().collect::<Vec<_>>())).or_default().push((at, key));
-        } else {
-            outcomes[at] = Outcome::Unlisted;
+    let (mut outcomes, mut groups) = (vec![Outcome::Postponed; keys.len()], Vec::<Group<'_>>::new());
+    for (at, key) in keys.iter().enumerate() {
+        match locate(tables, key.as_ref()) {
+            Ok((table, key)) => match groups.iter_mut().find(|group| group.accepts(table, &key)) {
+                Some(group) => {
+                    group.keys.push(key);
+                    group.indexes.push(at);
+                }
+                None => groups.push(Group { table, keys: vec![key], indexes: vec![at] }),
+            },
+            Err(outcome) => outcomes[at] = outcome,
         }
     }
-    for ((table, _), items) in groups {
-        if let Err(error) = Box::pin(mark_group(&tables[table], &items, progress, &mut outcomes)).await {
-            for (at, _) in items {
-                outcomes[at] = Outcome::Failed(error.to_string());
-            }
+    for group in groups {
+        if !budget.allows_statement() {
+            break;
+        }
+        let results = Box::pin(group.mark(progress, budget)).await.unwrap_or_else(|error| {
+            budget.count_failed_statement();
+            vec![Outcome::Failed(error.to_string()); group.keys.len()]
+        });
+        for ((at, key), outcome) in group.indexes.iter().zip(&group.keys).zip(results) {
+            // A hash that cannot be computed again does not show that the content is unsent.
+            let is_unknown = outcome == Outcome::Dropped(DropCause::ChangedContent)
+                && key.columns.iter().flatten().any(|name| group.table.outbox.find_column(name).is_none());
+            outcomes[*at] = if is_unknown { Outcome::Dropped(DropCause::DroppedColumn) } else { outcome };
         }
     }
     outcomes
 }
 
-/// Marks rows of one table whose keys have the same columns.
-async fn mark_group(
-    table: &Table<'_>,
-    items: &[Item<'_>],
-    progress: &mut RelayProgress,
-    outcomes: &mut [Outcome],
-) -> Result<(), Error> {
-    let (Table { admin, target, outbox, .. }, first) = (table, items[0].1);
-    if let Some(column) = first.key.keys().find(|name| outbox.find_column(name).is_none()) {
-        tracing::warn!(
-            rows = items.len(),
-            "delivered rows stay unmarked, because {} no longer has their key column {column}",
-            outbox.name
-        );
-        return record_lost_receipts(admin, target.slot()).await;
+/// Returns the receipt's table and a key whose columns exist there, or else the receipt's outcome.
+fn locate<'a>(tables: &'a [Table<'a>], key: Option<&RowKey>) -> Result<(&'a Table<'a>, RowKey), Outcome> {
+    let key = key.ok_or(Outcome::Dropped(DropCause::UnusableKey))?;
+    let by_name = tables.iter().find(|table| table.outbox.name.to_string() == key.table);
+    let table = by_name
+        .or_else(|| tables.iter().find(|table| table.outbox.oid == key.oid))
+        .ok_or(Outcome::Unlisted)?;
+    if !key.key.is_empty() && key.key.keys().all(|name| table.outbox.find_column(name).is_some()) {
+        return Ok((table, key.clone()));
     }
-    let former_key = TableKey::on_columns(admin, target, outbox, first.key.keys().cloned().collect());
-    let key = table.key.as_ref().filter(|key| key.describes(first)).unwrap_or(&former_key);
-    let search = Search { table, key, from: key.join(admin, outbox).await? };
-    let mut waiting = items.to_vec();
-    if table.query(IS_SHARED, &[target.slot(), &outbox.oid.to_string()]).await?.is_empty() {
-        let has_keys = SchemaLevel::read(admin).await? >= SchemaLevel::RECEIPTS;
-        let is_stored = if has_keys { key.is_named_in("quarantine", "true") } else { "false".to_owned() };
-        search.mark_if(&format!("c.is_same and not {is_stored}"), items, outcomes).await?;
-        waiting.retain(|(at, _)| outcomes[*at] == Outcome::Waiting);
+    match by_id(table, key) {
+        Some(key) => Ok((table, key)),
+        // The inference finds the row.
+        None if table.unique_key().is_none() => Err(Outcome::Done),
+        None => Err(Outcome::Dropped(DropCause::UnusableKey)),
     }
-    if !waiting.is_empty() {
-        search.mark_if(&progress.finished_rows(table).await?, &waiting, outcomes).await?;
-    }
-    Ok(())
 }
 
-/// Looks up rows by one key.
-struct Search<'a> {
-    table: &'a Table<'a>,
-    key: &'a TableKey,
-    from: String,
+/// Replaces the key with the event's id. That need not be unique, so it identifies a row only together with a hash.
+fn by_id(table: &Table<'_>, key: &RowKey) -> Option<RowKey> {
+    let column = &table.outbox.mapped_column(Role::Id)?.name;
+    let id = key.key.get(column).or(key.id.as_ref())?;
+    let has_hash = key.hash.is_some() || key.adopted_hash.is_some();
+    has_hash.then(|| RowKey { key: [(column.clone(), id.clone())].into(), ..key.clone() })
 }
 
-impl Search<'_> {
-    /// Marks the rows of `items` that satisfy the SQL condition `is_ready`, and sets the outcomes of all items.
-    async fn mark_if(
-        &self,
-        is_ready: &str,
-        items: &[Item<'_>],
-        outcomes: &mut [Outcome],
-    ) -> Result<(), Error> {
-        let ready = self.find(is_ready, items, outcomes).await?;
-        let rows: Vec<_> = ready.iter().map(|(_, row)| row).collect();
-        let written = self.table.write(&rows).await?;
-        if written.rows == rows.iter().map(|row| place(row)).collect::<BTreeSet<_>>().len() as u64 {
-            return Ok(());
-        }
-        // Only a second look shows which rows were skipped.
-        for (at, row) in self.find(is_ready, items, outcomes).await? {
-            outcomes[at] = Outcome::Failed(written.errors.get(&place(&row)).cloned().unwrap_or_else(|| {
-                format!(
-                    "a row of {} is locked by another transaction, or a trigger undoes its mark",
-                    self.table.outbox.name
-                )
-            }));
-        }
-        Ok(())
+impl Group<'_> {
+    fn accepts(&self, table: &Table<'_>, key: &RowKey) -> bool {
+        let first = &self.keys[0];
+        self.table.outbox.oid == table.outbox.oid
+            && first.key.keys().eq(key.key.keys())
+            && first.hash.is_some() == key.hash.is_some()
     }
 
-    /// Returns the rows that can be marked, each with the index of its item. Sets the outcomes as if they were marked.
-    async fn find(
-        &self,
-        is_ready: &str,
-        items: &[Item<'_>],
-        outcomes: &mut [Outcome],
-    ) -> Result<Vec<(usize, Row)>, Error> {
-        let Self { table, key, from } = self;
-        let (is_unmarked, is_marked) = (&table.mark.is_unmarked, &table.mark.is_marked);
-        // If the key is not unique, only the content identifies a row, and the poller's index may be the only one.
-        let candidates =
-            if key.is_unique { format!("not ({is_marked})") } else { format!("{is_unmarked} and c.is_same") };
-        let statement = &format!(
-            "select {}, given.number, c.is_same, ({is_unmarked}) is true as is_listed, ({is_ready}) is true as is_ready
-             from {from}, lateral (select (given.row_key ->> 'hash' = {}) is true offset 0) c (is_same) where {candidates}",
-            table.select_list(),
-            key.hash
-        );
-        let (found, failed) = isolate_failures(items, |items| async move {
-            let keys: Vec<_> = items.iter().map(|(_, key)| key).collect();
-            let rows = table.query(statement, &[&serde_json::json!(keys).to_string()]).await?;
-            let index =
-                |row: &Row| Some(items.get(usize::try_from(row.get::<_, i64>("number") - 1).ok()?)?.0);
-            Ok(rows.into_iter().filter_map(|row| Some((index(&row)?, row))).collect())
-        })
-        .await?;
-        for (at, _) in items {
-            outcomes[*at] = Outcome::Done;
+    async fn mark(&self, progress: &mut RelayProgress, budget: &mut Budget) -> Result<Vec<Outcome>, Error> {
+        let Self { table, keys, .. } = self;
+        let Table { admin, target, outbox, .. } = table;
+        let columns = |keys: &[RowKey]| keys[0].key.keys().cloned().collect::<Vec<_>>();
+        let former_key = TableKey::on_columns(admin, target, outbox, columns(keys));
+        let key = table.key.as_ref().filter(|key| key.describes(&keys[0])).unwrap_or(&former_key);
+        let mut result = Box::pin(apply(table, key, keys, progress, budget)).await;
+        if let Ok(outcomes) = result {
+            result = self.retry_by_id(outcomes, progress, budget).await;
         }
-        for ((at, _), error) in failed {
-            outcomes[*at] = Outcome::Failed(error);
-        }
-        let mut ready = Vec::new();
-        for (at, row) in found.into_iter().filter(|(_, row)| row.get("is_same") || table.is_selected(row)) {
-            match (row.get("is_listed"), row.get("is_ready")) {
-                (true, true) => ready.push((at, row)),
-                (true, false) => outcomes[at] = Outcome::Waiting,
-                (false, _) => {
-                    outcomes[at] = Outcome::Failed(format!(
-                        "a row of {} has a status that outbox.unpublished_values does not list",
-                        table.outbox.name
-                    ));
-                }
+        match result {
+            // A key column has a new type, which cannot hold the old values.
+            Err(error) if error.is_about_a_value() => {
+                budget.count_failed_statement();
+                let ids: Option<Vec<_>> = keys.iter().map(|key| by_id(table, key)).collect();
+                let keys = ids.as_ref().unwrap_or(keys);
+                let key = TableKey::printed(admin, target, outbox, columns(keys));
+                Box::pin(apply(table, &key, keys, progress, budget)).await
             }
+            result => result,
         }
-        Ok(ready)
+    }
+
+    /// Looks for the rows that their keys have not found. A migration may have given the key's columns new values.
+    async fn retry_by_id(
+        &self,
+        mut outcomes: Vec<Outcome>,
+        progress: &mut RelayProgress,
+        budget: &mut Budget,
+    ) -> Result<Vec<Outcome>, Error> {
+        let Table { admin, target, outbox, .. } = self.table;
+        let Some(id) = outbox.mapped_column(Role::Id).filter(|id| !self.keys[0].key.contains_key(&id.name))
+        else {
+            return Ok(outcomes);
+        };
+        let (indexes, keys): (Vec<usize>, Vec<RowKey>) = (0..outcomes.len())
+            .filter(|at| matches!(outcomes[*at], Outcome::Missing | Outcome::Dropped(_)))
+            .filter_map(|at| Some((at, by_id(self.table, &self.keys[at])?)))
+            .unzip();
+        if keys.is_empty() {
+            return Ok(outcomes);
+        }
+        let key = TableKey::on_columns(admin, target, outbox, vec![id.name.clone()]);
+        let results = Box::pin(apply(self.table, &key, &keys, progress, budget)).await?;
+        for (at, outcome) in
+            indexes.into_iter().zip(results).filter(|(_, outcome)| *outcome != Outcome::Missing)
+        {
+            outcomes[at] = outcome;
+        }
+        Ok(outcomes)
     }
 }

@@ -1,7 +1,7 @@
 //! Brings in the rows for which the relay has not seen a key: those that an operator has given up unread, and those whose
 //! events it read before it kept receipts.
 //!
-//! The keys come from the table, so they have no hash. Their rows are therefore marked only once the relays have passed them,
+//! The keys come from the table, and not from events. Their rows are therefore marked only once the relays have passed them,
 //! and only if they match the filter.
 
 use super::history::{History, MarkingRecord, Range};
@@ -10,6 +10,7 @@ use super::selection::{has_new_mark, marked_column};
 use super::skipped::undecided_rows;
 use super::table::Table;
 use crate::connect::admin::Admin;
+use crate::connect::encoding::Encoding;
 use crate::error::Error;
 use crate::preflight::coverage::full_xid;
 use crate::sql::quote::literal;
@@ -29,26 +30,16 @@ pub(super) async fn issue_receipts(
     history: &History,
 ) -> Result<(), Error> {
     let (slot, ranges, is_new) = (target.slot(), history.newly_given_up(), has_new_mark(history, target));
-    let is_unfiltered = history.selection.as_ref().is_some_and(|selection| selection.only.is_empty());
     for table in tables {
         let Some(key) = table.unique_key() else { continue };
-        let finished = if history.marking.is_none() {
-            // The rows that the earlier release was about to mark.
-            undecided_rows(admin, slot, &table.outbox)
-                .await?
-                .map_or_else(|| "true".to_owned(), |rows| format!("not {rows}"))
-        } else if is_new && is_unfiltered && !history.has_undecided_rows() {
-            // The relay has never left out a row.
-            "true".to_owned()
-        } else if ranges.is_empty() {
-            continue;
-        } else {
-            ranges.iter().map(|range| contains_row(range)).collect::<Vec<_>>().join(" or ")
-        };
+        let Some(finished) = finished_rows(table, history).await? else { continue };
+        // `slot advance` may have given up a row that is too large to print, and other encodings may not convert to UTF-8.
+        let can_hash = admin.0.encoding != Encoding::Other && ranges.iter().all(|range| range.from == 0);
+        let row_key =
+            if can_hash { format!("{} || {}", key.of_row(), key.content.as_adopted()) } else { key.of_row() };
         let insert = format!(
             "insert into postrider.receipt (slot, retry_at, row_key)
-             select $1, now(), {} from {} o where {} and ({finished}) and not {} limit {}",
-            key.of_row(),
+             select $1, now(), {row_key} from {} o where {} and ({finished}) and not {} limit {}",
             table.outbox.from(),
             table.mark.is_unmarked,
             key.is_tracked(slot),
@@ -65,6 +56,25 @@ pub(super) async fn issue_receipts(
         }
     })
     .await
+}
+
+/// An SQL condition for the rows that `history` shows to be finished, or `None` if there are none.
+async fn finished_rows(table: &Table<'_>, history: &History) -> Result<Option<String>, Error> {
+    // After an upgrade, these are the rows that the earlier release was about to mark.
+    if history.marking.is_none() {
+        let undecided = undecided_rows(table.admin, table.target.slot(), &table.outbox).await?;
+        return Ok(Some(undecided.map_or_else(|| "true".to_owned(), |rows| format!("not {rows}"))));
+    }
+    // A new mark applies to all earlier rows if the relay has never left one out.
+    let is_unfiltered = history.selection.as_ref().is_some_and(|selection| selection.only.is_empty());
+    if has_new_mark(history, table.target) && is_unfiltered && !history.has_undecided_rows() {
+        return Ok(Some("true".to_owned()));
+    }
+    Ok(history
+        .newly_given_up()
+        .into_iter()
+        .map(contains_row)
+        .reduce(|all, range| format!("{all} or {range}")))
 }
 
 /// An SQL condition that holds if a transaction of `range` has written the row `o`.

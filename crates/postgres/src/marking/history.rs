@@ -72,6 +72,7 @@ enum Entry {
     Range(Range),
     Selection { selection: Selection },
     Marking { marks: MarkingRecord },
+    Dropped { dropped_receipts: bool },
     Decision { given_up: bool },
     Unknown(Value),
 }
@@ -84,6 +85,8 @@ pub(crate) struct History {
     pub(crate) selection: Option<Selection>,
     /// `None` until a relay that an earlier release has set up begins to write receipts.
     pub(crate) marking: Option<MarkingRecord>,
+    /// Receipts were deleted although their rows were not marked, and nobody has given those rows up since.
+    pub(crate) has_dropped_receipts: bool,
     /// `init --existing skip` has given up the ranges that do not say whether they were.
     has_decision: bool,
     had_backfill: bool,
@@ -132,6 +135,7 @@ impl History {
                 Entry::Range(range) => history.ranges.push(range),
                 Entry::Selection { selection } => history.selection = Some(selection),
                 Entry::Marking { marks } => history.marking = Some(marks),
+                Entry::Dropped { dropped_receipts } => history.has_dropped_receipts |= dropped_receipts,
                 Entry::Decision { given_up } => history.has_decision |= given_up,
                 Entry::Unknown(value) => history.unknown.push(value),
             }
@@ -144,6 +148,7 @@ impl History {
         entries.extend(self.selection.iter().map(|selection| json!({"selection": selection, "empty": true})));
         entries.extend(self.marking.iter().map(|marks| json!({"marks": marks, "empty": true})));
         entries.extend(self.has_decision.then(|| json!({"given_up": true, "empty": true})));
+        entries.extend(self.has_dropped_receipts.then(|| json!({"dropped_receipts": true, "empty": true})));
         entries.extend(self.unknown.iter().cloned());
         Value::from(entries).to_string()
     }
@@ -165,7 +170,9 @@ impl History {
     pub(crate) fn has_undecided_rows(&self) -> bool {
         let knows_start =
             self.had_backfill || self.has_given_up() || self.ranges.iter().any(Range::has_all_older_rows);
-        !knows_start || self.ranges_with_rows().any(|range| !self.is_given_up(range))
+        !knows_start
+            || self.has_dropped_receipts
+            || self.ranges_with_rows().any(|range| !self.is_given_up(range))
     }
 
     /// The ranges whose rows are given up, but have no receipts yet.
@@ -179,9 +186,17 @@ impl History {
         }
     }
 
+    /// Notes that a delivered row may have neither a mark nor a receipt, so that `init --existing publish` does not repeat it.
+    pub(crate) fn note_untracked_deliveries(&mut self) {
+        if let Some(record) = &mut self.marking {
+            record.since_set_up = false;
+        }
+    }
+
     /// Gives up all undecided rows.
     pub(crate) fn give_up(&mut self) {
         self.has_decision |= self.has_undecided_rows();
+        self.has_dropped_receipts = false;
         self.set_lacks_route(false);
         for range in self.ranges.iter_mut().filter(|range| range.given_up == Some(false)) {
             (range.given_up, range.closed) = (Some(true), false);
@@ -198,6 +213,7 @@ mod tests {
         for (stored, had_backfill, undecided, given_up) in [
             ("[]", false, true, 0),
             ("[]", true, false, 0),
+            (r#"[{"dropped_receipts": true, "empty": true}]"#, true, true, 0),
             (r#"[{"relation": null, "from": 0, "to": 9, "empty": true}]"#, false, false, 0),
             (r#"[{"relation": null, "from": 0, "to": 9, "at": "2026-01-01"}]"#, true, true, 0),
             (

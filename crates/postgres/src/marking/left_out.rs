@@ -73,16 +73,11 @@ impl LeftOut {
         {
             return Ok(found);
         }
-        let can_be_backfilled = has_receipts
+        let is_tracked = has_receipts
             && inspection.backfill().is_some()
-            && history.newly_given_up().is_empty()
-            && history
-                .marking
-                .is_some_and(|marks| marks.since_set_up && marks.column == marked_column(target))
-            && tables.iter().all(|table| table.unique_key().is_some());
+            && tracks_all_deliveries(&tables, &history).await?;
         // `init` sets a relay up again if it has never run.
-        let can_be_backfilled =
-            can_be_backfilled || matches!(is_unused(admin, target, &inspection).await, Ok(true));
+        let can_be_backfilled = is_tracked || matches!(is_unused(admin, target, &inspection).await, Ok(true));
         for table in &tables {
             let Some(condition) = untracked_rows(table, has_receipts).await? else { continue };
             match Box::pin(Search { table, condition, purpose }.count(&inspection)).await {
@@ -104,7 +99,7 @@ impl LeftOut {
     /// Describes the rows, and the commands that decide about them.
     pub fn problem(&self) -> FatalProblem {
         let what = format!(
-            "{} has unsent rows that may be older than the relay or its settings (at least {})",
+            "{} has unsent rows that may be older than the relay or its settings, or were changed after their insert (at least {})",
             self.table, self.rows
         );
         let replay = self.example.as_ref().map_or_else(
@@ -146,6 +141,26 @@ pub async fn give_up_left_out_rows(
     }
 }
 
+/// Whether each row that was delivered or given up has a mark, or a receipt that a backfill recognizes.
+async fn tracks_all_deliveries(tables: &[Table<'_>], history: &History) -> Result<bool, Error> {
+    let Some(record) = history.marking.as_ref().filter(|record| record.since_set_up) else {
+        return Ok(false);
+    };
+    for table in tables {
+        let Some(key) = table.unique_key().filter(|_| record.column == marked_column(table.target)) else {
+            return Ok(false);
+        };
+        let with_former_key = format!(
+            "select from postrider.receipt where slot = $1 and row_key ->> 'table' = $2 and not {} limit 1",
+            key.describes_sql("row_key")
+        );
+        if !table.query(&with_former_key, &[table.target.slot(), &key.columns.table]).await?.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(history.newly_given_up().is_empty())
+}
+
 /// An SQL condition for the unmarked rows that are either left out or still pending. `None` means that none is left out.
 async fn untracked_rows(table: &Table<'_>, has_receipts: bool) -> Result<Option<String>, Error> {
     let Table { admin, target, outbox, .. } = table;
@@ -162,6 +177,7 @@ async fn untracked_rows(table: &Table<'_>, has_receipts: bool) -> Result<Option<
     Ok(Some(terms.join(" and ")))
 }
 
+/// Tells the left-out rows of one table from the pending ones, by looking before and after the relay has caught up.
 struct Search<'a> {
     table: &'a Table<'a>,
     condition: String,

@@ -1,25 +1,24 @@
 //! Runs one pass over the receipts.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use postrider_relay::internal::{KeyColumns, SentRow};
-use postrider_relay::{FollowedTable, RowFilter};
+use postrider_relay::RowFilter;
+use postrider_relay::internal::SentRow;
 
 use super::acknowledged::Acknowledged;
+use super::budget::Budget;
 use super::history::History;
+use super::inference::Inference;
+use super::outcome::Outcome;
 use super::progress::RelayProgress;
-use super::receipts::{BATCH, Batch, Outcome, Unmarked, keeps_receipts};
-use super::row::key::TableKey;
+use super::queue::{Batch, Cursor};
+use super::receipts::{BATCH, Unmarked, keeps_receipts};
 use super::table::Table;
-use super::{by_key, catch_up, inference, receipts, selection, stored_events};
+use super::{WHAT, by_key, catch_up, receipts, selection, stored_events};
 use crate::connect::admin::Admin;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::Error;
 use crate::prune::retry::SETTINGS;
-use crate::source;
-use crate::sql::target::{Marking, RelayTarget, TableName};
-
-const WHAT: &str = "mark the published rows";
+use crate::sql::target::{RelayTarget, TableName};
 
 /// A pass ends after this long, so that its result is reported while a backlog lasts.
 const PASS_TIME: Duration = Duration::from_secs(10);
@@ -27,72 +26,6 @@ const PASS_TIME: Duration = Duration::from_secs(10);
 /// Counting reads every receipt, so this many failing rows are counted again only after [`RECOUNT_AFTER`].
 const LARGE_BACKLOG: u64 = 10_000;
 const RECOUNT_AFTER: Duration = Duration::from_secs(60);
-
-/// The most rows that are remembered while receipts cannot be stored. Older ones are marked by the relay's position.
-pub const REMEMBERED_MAX: usize = 100_000;
-
-/// The target with the tables that a session reads besides the configured ones, because `init` has added them.
-pub fn with_followed_tables(target: &RelayTarget, followed: &[FollowedTable]) -> RelayTarget {
-    let mut tables = target.tables().to_vec();
-    for table in followed {
-        let name = TableName { schema: table.name.schema.to_string(), table: table.name.name.to_string() };
-        if !tables.contains(&name) {
-            tables.push(name);
-        }
-    }
-    target.with_tables(tables)
-}
-
-/// A warning if the target has an archive that its delivered rows never reach.
-pub fn bypassed_archive(target: &RelayTarget) -> Option<FatalProblem> {
-    let archive = target.archive().filter(|_| target.marking() == Some(&Marking::Delete))?;
-    let what = format!("outbox.delete_published deletes rows without copying them to {archive}");
-    let why = "prune.archive_table applies only to pruning; to archive delivered rows, use prune.older_than instead";
-    Some(FatalProblem::new(Reason::ExistingRows, what, why))
-}
-
-/// Returns the key of each table that has one. This needs no privilege on the tables.
-pub async fn key_columns(admin: &Admin, target: &RelayTarget) -> Result<Vec<KeyColumns>, Error> {
-    let mut keys = Vec::new();
-    for name in target.tables() {
-        if let Some(outbox) = source::describe_outbox(admin, name, target.mapping()).await? {
-            keys.extend(TableKey::find(admin, target, &outbox).await?.map(|key| key.columns));
-        }
-    }
-    Ok(keys)
-}
-
-/// Records the settings, and finds the rows of events that were stored without a key. Call it before a session sends a stored
-/// event, because a delivered timer leaves no trace.
-pub async fn prepare(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-    selection::follow(admin, target).await?;
-    if keeps_receipts(admin).await? {
-        stored_events::adopt(admin, target, &Table::all(admin, target, None).await?).await?;
-    }
-    Ok(())
-}
-
-/// Marks the rows that the relays have passed and that match `filter`, and returns their number. This is for a program that
-/// runs the state machine itself, and therefore has no receipts.
-pub async fn mark_published(
-    admin: &Admin,
-    target: &RelayTarget,
-    filter: Option<&RowFilter>,
-) -> Result<u64, Error> {
-    if target.marking().is_none() {
-        return Ok(0);
-    }
-    admin.set(WHAT, SETTINGS).await?;
-    selection::assume_unchanged(admin, target).await?;
-    selection::follow(admin, target).await?;
-    let (mut rows, mut progress, mut failure) = (0, RelayProgress::default(), None);
-    for table in Table::all(admin, target, filter).await? {
-        let written = Box::pin(inference::mark(&table, &mut progress)).await?;
-        rows += written.rows;
-        failure = failure.or(written.errors.into_values().next());
-    }
-    failure.map_or(Ok(rows), |error| Err(Error::Outage(error)))
-}
 
 /// The result of [`Marker::pass`].
 #[derive(Debug, Default)]
@@ -108,29 +41,36 @@ pub struct Pass {
 /// Marks rows during one session. After a failover, a key or a position that it remembers may belong to another row.
 #[derive(Default)]
 pub struct Marker {
-    /// The sent rows for which no receipt could be stored.
-    remembered: VecDeque<SentRow>,
+    /// The tables that the session reads, which can be more than the configured ones.
+    session_tables: Vec<TableName>,
+    cursor: Cursor,
+    inference: Inference,
     progress: RelayProgress,
     /// A pass has checked the tables and the stored events without an error.
     is_prepared: bool,
     has_begun: bool,
+    has_logged_status: bool,
     /// A large number of rows that could not be marked, and when they were counted.
     backlog: Option<(Unmarked, Instant)>,
 }
 
 impl Marker {
+    /// Takes the result of [`with_followed_tables`](super::with_followed_tables).
+    pub fn new(session: &RelayTarget) -> Self {
+        Self { session_tables: session.tables().to_vec(), ..Self::default() }
+    }
+
     /// Takes rows in place of [`receipts::write_receipts`], while [`keeps_receipts`] is false.
     pub fn remember(&mut self, rows: impl IntoIterator<Item = SentRow>) {
-        self.remembered.extend(rows);
-        self.remembered.drain(..self.remembered.len().saturating_sub(REMEMBERED_MAX));
+        self.inference.remember(rows);
     }
 
     /// Whether a receipt or an operator's decision is waiting for a pass. This does not read the outbox.
-    pub async fn has_work(&self, admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+    pub async fn has_work(&mut self, admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
         Ok(!self.is_prepared
-            || !self.remembered.is_empty()
+            || self.inference.has_remembered_rows()
             || keeps_receipts(admin).await?
-                && (receipts::are_waiting(admin, target.slot()).await?
+                && (self.cursor.has_receipts(admin, target.slot()).await?
                     || History::read(admin, target.slot())
                         .await?
                         .is_some_and(|history| catch_up::is_due(&history, target))))
@@ -158,10 +98,11 @@ impl Marker {
         }
         if has_receipts && (is_last || !self.has_begun) {
             receipts::make_due(admin, target).await?;
+            self.cursor = Cursor::default();
         }
         self.has_begun = true;
         self.backlog.take_if(|(_, counted_at)| is_last || counted_at.elapsed() > RECOUNT_AFTER);
-        let tables = match Table::all(admin, target, filter).await {
+        let mut tables = match Table::all(admin, target, filter).await {
             Err(error) if has_receipts => {
                 pass.unmarked = self.count(admin, target.slot()).await?;
                 pass.unmarked.error = Some(error.to_string());
@@ -171,34 +112,41 @@ impl Marker {
         };
         // A missing privilege on one table must not keep the rows of another from being marked.
         let problem = Box::pin(self.catch_up(admin, target, &tables, has_receipts)).await.err();
+        let configured = tables.len();
+        tables.extend(Box::pin(self.followed_tables(admin, target, filter)).await);
         let acknowledged = Acknowledged::read(admin, target).await?;
         if has_receipts {
-            pass = Box::pin(self.consume_receipts(admin, target, &tables, acknowledged)).await?;
+            pass = Box::pin(self.consume_receipts(admin, target.slot(), &tables, acknowledged)).await?;
         }
-        self.consume_remembered(&tables, acknowledged, &mut pass).await;
-        let mut failed = 0;
-        for table in tables.iter().filter(|table| !has_receipts || table.unique_key().is_none()) {
-            let error = match Box::pin(inference::mark(table, &mut self.progress)).await {
-                Ok(written) => {
-                    pass.has_progressed |= written.rows > 0;
-                    failed += written.errors.len() as u64;
-                    written.errors.into_values().next()
-                }
-                Err(error) => Some(error.to_string()),
-            };
-            pass.unmarked.error = pass.unmarked.error.or(error);
-        }
-        // A row that has failed here may also have a receipt.
-        pass.unmarked.rows = pass.unmarked.rows.max(failed);
-        pass.unmarked.error = problem.map(|error| error.to_string()).or(pass.unmarked.error);
+        let inferred =
+            self.inference.pass(&tables[..configured], has_receipts, acknowledged, &mut self.progress);
+        let inferred = Box::pin(inferred).await;
+        pass.has_progressed |= inferred.marked > 0;
+        pass.unmarked.rows += inferred.unmarked.rows;
+        pass.unmarked.error =
+            problem.map(|error| error.to_string()).or(pass.unmarked.error).or(inferred.unmarked.error);
         Ok(pass)
+    }
+
+    /// Describes the tables that `init` has added. If this relay's mark does not suit one, its receipts wait for the next relay.
+    async fn followed_tables<'a>(
+        &self,
+        admin: &'a Admin,
+        target: &'a RelayTarget,
+        filter: Option<&'a RowFilter>,
+    ) -> Vec<Table<'a>> {
+        let (Some(marking), mut tables) = (target.marking(), Vec::new()) else { return Vec::new() };
+        for name in self.session_tables.iter().filter(|name| !target.tables().contains(name)) {
+            tables.extend(Table::find(admin, target, marking, filter, name).await.unwrap_or_default());
+        }
+        tables
     }
 
     async fn count(&mut self, admin: &Admin, slot: &str) -> Result<Unmarked, Error> {
         if let Some((unmarked, _)) = &self.backlog {
             return Ok(unmarked.clone());
         }
-        let unmarked = Unmarked::count_and_trim(admin, slot).await?;
+        let unmarked = Unmarked::count_and_trim(admin, slot, self.cursor.start).await?;
         if unmarked.rows >= LARGE_BACKLOG && unmarked.error.is_some() {
             self.backlog = Some((unmarked.clone(), Instant::now()));
         }
@@ -215,6 +163,10 @@ impl Marker {
         let is_due = |history: &History| has_receipts && catch_up::is_due(history, target);
         if self.is_prepared && !History::read(admin, target.slot()).await?.as_ref().is_some_and(is_due) {
             return Ok(());
+        }
+        // A table that gets its first key later must not have its last deliveries sent again.
+        if tables.iter().any(|table| table.key.is_none()) {
+            History::update(admin, target.slot(), History::note_untracked_deliveries).await?;
         }
         for table in tables {
             table.check().await?;
@@ -233,44 +185,49 @@ impl Marker {
     async fn consume_receipts(
         &mut self,
         admin: &Admin,
-        target: &RelayTarget,
+        slot: &str,
         tables: &[Table<'_>],
         acknowledged: Acknowledged,
     ) -> Result<Pass, Error> {
-        let (slot, started, mut has_progressed) = (target.slot(), Instant::now(), false);
-        let mut consume = async |batch: Batch| {
-            let outcomes = by_key::mark(tables, &batch.keys(), &mut self.progress).await;
-            batch.settle(admin, &outcomes).await?;
-            has_progressed |= outcomes.contains(&Outcome::Done);
-            Ok::<_, Error>(outcomes)
-        };
+        let (mut for_new, mut for_waiting) = (Budget::for_first_attempts(), Budget::for_first_attempts());
+        let mut for_failed = Budget::for_retries();
+        let (started, mut has_progressed) = (Instant::now(), false);
         let (mut has_new, mut has_due) = (true, true);
+        self.cursor.rewind(admin, slot).await?;
         while (has_new || has_due) && started.elapsed() < PASS_TIME {
-            has_new = consume(Batch::untried(admin, slot, acknowledged).await?).await?.len() == BATCH;
+            if has_new {
+                let new = self.cursor.read(admin, slot, acknowledged).await?;
+                has_progressed |= self.consume(admin, slot, tables, &new, &mut for_new).await?;
+                self.cursor.advance(&new, acknowledged);
+                has_new = new.keys.len() == BATCH && for_new.allows_statement();
+            }
             if has_due {
-                let outcomes = consume(Batch::due(admin, slot).await?).await?;
-                has_due = outcomes.len() == BATCH && outcomes.contains(&Outcome::Done);
+                let (waiting, failed) = Batch::due(admin, slot).await?;
+                let mut was_of_use = self.consume(admin, slot, tables, &waiting, &mut for_waiting).await?;
+                was_of_use |= self.consume(admin, slot, tables, &failed, &mut for_failed).await?;
+                has_progressed |= was_of_use;
+                has_due = was_of_use && waiting.keys.len() + failed.keys.len() == BATCH;
             }
         }
         Ok(Pass { unmarked: self.count(admin, slot).await?, has_progressed, has_more: has_new || has_due })
     }
 
-    /// Tries each remembered row once. If that fails, the row is left to the relay's position.
-    async fn consume_remembered(
+    /// Applies and settles the receipts. Returns whether any of them is finished.
+    async fn consume(
         &mut self,
+        admin: &Admin,
+        slot: &str,
         tables: &[Table<'_>],
-        acknowledged: Acknowledged,
-        pass: &mut Pass,
-    ) {
-        let rows = self.remembered.iter().filter(|row| acknowledged.contains(row.position));
-        let keys: Vec<_> = rows.map(|row| serde_json::from_str(&row.key).ok()).collect();
-        for keys in keys.chunks(BATCH) {
-            let outcomes = by_key::mark(tables, keys, &mut self.progress).await;
-            for error in outcomes.iter().filter_map(Outcome::error) {
-                pass.unmarked = Unmarked { rows: pass.unmarked.rows + 1, error: Some(error.to_owned()) };
-            }
-            pass.has_progressed = true;
+        batch: &Batch,
+        budget: &mut Budget,
+    ) -> Result<bool, Error> {
+        let mut outcomes = by_key::mark(tables, &batch.keys, &mut self.progress, budget).await;
+        // This is normal for some applications, but it is also the only sign of a forgotten value.
+        if !self.has_logged_status && outcomes.contains(&Outcome::MovedOn) {
+            tracing::info!("delivered rows keep a status that is not among outbox.unpublished_values");
+            self.has_logged_status = true;
         }
-        self.remembered.retain(|row| !acknowledged.contains(row.position));
+        batch.settle(admin, slot, &mut outcomes).await?;
+        Ok(outcomes.iter().any(Outcome::is_final))
     }
 }

@@ -6,7 +6,7 @@ use crate::preflight::schema_level::SchemaLevel;
 use crate::prune::delivered::{
     DeliveredXid, Limits, published_xid, published_xid_after_stop, quarantined_rows_among,
 };
-use crate::sql::quote::{literal, text_array};
+use crate::sql::quote::literal;
 
 /// How far the relays have come. It is read at most once in a pass, and only on demand, because that writes WAL and waits.
 #[derive(Default)]
@@ -42,11 +42,10 @@ impl RelayProgress {
         // A stored event that has the table's current key is matched by that key, and any other by its id.
         let (among, has_key) = match &table.key {
             Some(key) if SchemaLevel::read(admin).await? >= SchemaLevel::RECEIPTS => {
-                let columns = text_array(&key.columns.key);
                 let among = format!(
-                    "q.replay_id is null and (q.row_key is null or q.row_key ->> 'table' = {}
-                       and not (q.row_key -> 'key' ?& {columns} and (q.row_key -> 'key') - {columns} = '{{}}'))",
-                    literal(&key.columns.table)
+                    "q.replay_id is null and (q.row_key -> 'key' is null or q.row_key ->> 'table' = {} and not {})",
+                    literal(&key.columns.table),
+                    key.describes_sql("q.row_key")
                 );
                 (among, key.is_named_in("quarantine", "true"))
             }

@@ -1,42 +1,33 @@
-//! Reads and writes `postrider.receipt`.
+//! Writes, counts and deletes the rows of `postrider.receipt`.
 
-use postrider_relay::internal::{RowKey, SentRow};
+use postrider_relay::Lsn;
+use postrider_relay::internal::SentRow;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::acknowledged::Acknowledged;
+use super::outcome::DropCause;
 use super::row::key::has_receipts;
-use super::selection::record_lost_receipts;
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
-use crate::connect::client::{Parameter, text_parameters};
+use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
-use crate::error::{Error, Reason};
+use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
-use crate::prune::retry::{STATEMENT_LIMIT, retry_while_locked};
+use crate::preflight::schema_level::SchemaLevel;
+use crate::prune::retry::retry_while_locked;
 use crate::sql::position;
+use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
 
-const READ: &str = "read postrider.receipt";
-const WRITE: &str = "write to postrider.receipt";
+pub(super) const READ: &str = "read postrider.receipt";
+pub(super) const WRITE: &str = "write to postrider.receipt";
 
 /// The rows that one transaction marks, so that their locks are short.
 pub(super) const BATCH: usize = 1000;
 
 /// The most receipts that a relay keeps, which take a few gigabytes. Beyond that, the oldest are deleted and their rows stay.
 pub(super) const RECEIPTS_MAX: u64 = 10_000_000;
-
-/// What has become of a receipt.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// The row is marked or gone, or the receipt does not apply to it.
-    Done,
-    /// A relay may still need the row.
-    Waiting,
-    /// The table is not in `outbox.table`, as during a deployment that adds, renames or removes it.
-    Unlisted,
-    Failed(String),
-}
 
 /// The rows that are not marked yet, although their events are delivered or given up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,23 +44,22 @@ impl Unmarked {
         if !has_receipts(admin, "select").await? {
             return Ok(None);
         }
-        let rows = admin.query(READ, Operation::Operate, include_str!("receipts/count.sql"), &[slot]).await?;
+        let rows =
+            admin.query(READ, Operation::Operate, include_str!("receipts/count.sql"), &[slot, "0/0"]).await?;
         Ok(rows.first().map(Self::from_row))
     }
 
-    /// Counts the rows that have a receipt, and applies [`RECEIPTS_MAX`].
-    pub(super) async fn count_and_trim(admin: &Admin, slot: &str) -> Result<Self, Error> {
+    /// Counts the rows that have a receipt, and applies [`RECEIPTS_MAX`]. The untried receipts begin at `start`.
+    pub(super) async fn count_and_trim(admin: &Admin, slot: &str, start: Lsn) -> Result<Self, Error> {
         let row =
-            retry_while_locked(admin, READ, include_str!("receipts/count.sql"), &[slot]).await?.remove(0);
+            retry_while_locked(admin, READ, include_str!("receipts/count.sql"), &[slot, &start.to_string()])
+                .await?
+                .remove(0);
         let excess = row.get::<_, i64>("receipts").cast_unsigned().saturating_sub(RECEIPTS_MAX);
         if excess > 0 {
-            record_lost_receipts(admin, slot).await?;
+            DropCause::TooMany.report(admin, slot, "the outbox", excess).await?;
             retry_while_locked(admin, WRITE, include_str!("receipts/trim.sql"), &[slot, &excess.to_string()])
                 .await?;
-            tracing::warn!(
-                rows = excess,
-                "too many rows wait for their mark, so the oldest will stay unmarked"
-            );
         }
         Ok(Self::from_row(&row))
     }
@@ -79,9 +69,23 @@ impl Unmarked {
     }
 }
 
-/// Whether the schema and the role's privileges allow a relay to keep receipts.
+/// Whether the schema is recent enough for receipts. If it is, this fails unless the role can keep them.
 pub async fn keeps_receipts(admin: &Admin) -> Result<bool, Error> {
-    has_receipts(admin, "select,insert,update,delete").await
+    if has_receipts(admin, "select,insert,update,delete").await? {
+        return Ok(true);
+    }
+    if SchemaLevel::read(admin).await? < SchemaLevel::RECEIPTS {
+        return Ok(false);
+    }
+    let what = "the relay cannot use the table postrider.receipt";
+    if !preflight::has_own_table(admin, "receipt").await? {
+        return Err(FatalProblem::new(Reason::NoSchema, what, "it does not exist")
+            .fix("postrider init")
+            .into());
+    }
+    let role = quoted(admin.query(READ, Operation::Relay, "select current_user::text", &[]).await?[0].get(0));
+    let problem = FatalProblem::new(Reason::Rights, what, format!("role {role} lacks a privilege on it"));
+    Err(problem.fix(format!("grant select, insert, update, delete on postrider.receipt to {role}")).into())
 }
 
 /// Writes a receipt for each row. Repeating the call does no harm.
@@ -133,84 +137,8 @@ pub async fn delete_unacknowledged_receipts(admin: &Admin, target: &RelayTarget)
     Ok(())
 }
 
-/// Whether any receipt is untried or due.
-pub(super) async fn are_waiting(admin: &Admin, slot: &str) -> Result<bool, Error> {
-    let any = "select from postrider.receipt where slot = $1 and retry_at <= now() order by retry_at limit 1";
-    Ok(!retry_while_locked(admin, READ, any, &[slot]).await?.is_empty())
-}
-
 pub(super) async fn make_due(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
     let polling_end = preflight::inspect(admin, target).await?.poller().map(|poller| poller.end.to_string());
     let parameters = [target.slot(), polling_end.as_deref().unwrap_or_default()];
     retry_while_locked(admin, WRITE, include_str!("receipts/make_due.sql"), &parameters).await.map(drop)
-}
-
-/// Up to [`BATCH`] receipts.
-pub(super) struct Batch(Vec<Row>);
-
-impl Batch {
-    /// Reads receipts that have not been tried.
-    pub(super) async fn untried(
-        admin: &Admin,
-        slot: &str,
-        acknowledged: Acknowledged,
-    ) -> Result<Self, Error> {
-        let (lsn, done) =
-            acknowledged.backfill.map(|(lsn, done)| (lsn.to_string(), done.to_string())).unzip();
-        let values =
-            [Some(slot.to_owned()), Some(acknowledged.below.to_string()), lsn, done, Some(BATCH.to_string())];
-        let statement = include_str!("receipts/new.sql");
-        admin
-            .query_within(READ, Operation::Relay, STATEMENT_LIMIT, statement, &text_parameters(&values))
-            .await
-            .map(Self)
-    }
-
-    /// Reads receipts that are due for another attempt.
-    pub(super) async fn due(admin: &Admin, slot: &str) -> Result<Self, Error> {
-        retry_while_locked(admin, READ, include_str!("receipts/due.sql"), &[slot, &BATCH.to_string()])
-            .await
-            .map(Self)
-    }
-
-    /// The key of each receipt, or `None` if it is malformed.
-    pub(super) fn keys(&self) -> Vec<Option<RowKey>> {
-        self.0.iter().map(|row| serde_json::from_str(row.get("row_key")).ok()).collect()
-    }
-
-    /// Deletes or postpones each receipt, according to its element of `outcomes`.
-    pub(super) async fn settle(&self, admin: &Admin, outcomes: &[Outcome]) -> Result<(), Error> {
-        if self.0.is_empty() {
-            return Ok(());
-        }
-        let [places, ids] =
-            ["place", "id"].map(|name| self.0.iter().map(|row| row.get(name)).collect::<Vec<&str>>());
-        let is_done = |(outcome, row): (&Outcome, &Row)| {
-            *outcome == Outcome::Done || *outcome == Outcome::Unlisted && row.get("is_old")
-        };
-        let is_done: Vec<_> = outcomes.iter().zip(&self.0).map(is_done).collect();
-        let errors: Vec<_> = outcomes.iter().map(Outcome::error).collect();
-        let parameters: [Parameter<'_>; 4] = [
-            (&places, Type::TEXT_ARRAY),
-            (&ids, Type::TEXT_ARRAY),
-            (&is_done, Type::BOOL_ARRAY),
-            (&errors, Type::TEXT_ARRAY),
-        ];
-        admin
-            .query_within(
-                WRITE,
-                Operation::Relay,
-                STATEMENT_LIMIT,
-                include_str!("receipts/settle.sql"),
-                &parameters,
-            )
-            .await
-            .map(drop)
-    }
-}
-
-impl Outcome {
-    pub(super) fn error(&self) -> Option<&str> {
-        if let Self::Failed(error) = self { Some(error) } else { None }
-    }
 }

@@ -1,5 +1,6 @@
 //! Tries marking for `doctor`. Like the [rehearsal of pruning](crate::prune::rehearsal), it changes only a copy of a row.
 
+use super::row::key::TableKey;
 use super::row::mark::Mark;
 use super::table::{action, mark_statement};
 use crate::connect::admin::Admin;
@@ -31,6 +32,10 @@ pub(crate) async fn mark(
     preflight::require_trusted_code(admin, &outbox.name, Access::of(marking)).await?;
     let statement = mark_statement(outbox, &mark);
     admin.rehearse(what, admin.query(what, Operation::Relay, &statement, &["0", "", ""])).await?;
+    if let Some(key) = TableKey::find(admin, target, outbox).await? {
+        let look_up = format!("select from {} limit 0", key.join(admin, outbox).await?);
+        admin.rehearse(what, admin.query(what, Operation::Relay, &look_up, &["[]"])).await?;
+    }
     let search = Sample::find(admin, what, outbox, &mark.is_unmarked);
     let sample = match admin.rehearse(what, search).await {
         Err(error) if error.is_cancelled() => {

@@ -136,16 +136,6 @@ pub async fn check_no_unrouted_backfill(admin: &Admin, target: &RelayTarget) -> 
     Err(FatalProblem::new(Reason::ExistingRows, what, why).fix("postrider init --existing publish").into())
 }
 
-/// Records that receipts are being discarded, so that `init --existing publish` does not take their rows for unsent ones.
-pub(super) async fn record_lost_receipts(admin: &Admin, slot: &str) -> Result<(), Error> {
-    History::update(admin, slot, |history| {
-        if let Some(record) = &mut history.marking {
-            record.since_set_up = false;
-        }
-    })
-    .await
-}
-
 /// Whether `new` may select a row that `old` does not. An empty list restricts nothing.
 fn is_wider(old: &Selection, new: &Selection) -> bool {
     let keeps_values = !new.values.is_empty() && new.values.iter().all(|value| old.values.contains(value));

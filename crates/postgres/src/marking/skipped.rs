@@ -1,5 +1,7 @@
 //! Records which outbox rows a relay has passed without reading them, and recognizes those rows later.
 
+use postrider_relay::Role;
+
 use super::history::History;
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
@@ -71,8 +73,12 @@ pub(super) async fn undecided_rows(
     slot: &str,
     outbox: &Outbox,
 ) -> Result<Option<String>, Error> {
-    if !History::read(admin, slot).await?.is_some_and(|history| history.has_undecided_rows()) {
+    let Some(history) = History::read(admin, slot).await?.filter(History::has_undecided_rows) else {
         return Ok(None);
+    };
+    // No range says which rows have lost their receipts. A table with an id column can do without the inference.
+    if history.has_dropped_receipts && outbox.mapped_column(Role::Id).is_some() {
+        return Ok(Some("true".to_owned()));
     }
     // A time without a zone may be a local time, which is up to 14 hours ahead of UTC.
     let time = format!(
@@ -82,6 +88,11 @@ pub(super) async fn undecided_rows(
         outbox.time().as_deref().unwrap_or("null")
     );
     Ok(Some(in_skipped_range(slot, IS_UNDECIDED, &time, "s.given_up is not null")))
+}
+
+/// Whether the relay has left out rows that no range describes.
+pub(crate) async fn has_dropped_receipts(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    Ok(History::read(admin, slot).await?.is_some_and(|history| history.has_dropped_receipts))
 }
 
 /// An SQL condition that holds if the relay may have skipped the row `o`.
@@ -97,10 +108,6 @@ pub(crate) fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
 /// An SQL condition that holds if the row `o` may be in a range `s` that satisfies `selected`. A row with a later
 /// transaction id is judged by the expression `time`, or by the condition `without_time` if that is null.
 ///
-/// Release 0.1 did not record skipped ranges. A row that is older than the schema therefore counts as skipped, unless a
-/// backfill has sent it or a recorded range covers it. The age of the schema is read from the catalog row of the column
-/// `ctid`, which is written only when its table is created.
-///
 /// A restore gives the rows new transaction ids, which has these consequences:
 ///
 /// - A range that was recorded while all tables were empty never matches, even if the new ids fall within it.
@@ -108,22 +115,35 @@ pub(crate) fn may_be_given_up(slot: &str, outbox: &Outbox) -> String {
 ///   restored row, and every row whose event time is at or before the end of the range.
 /// - A range from release 0.3 does not name its cluster, so the lower bound of a range is never applied to a restored row.
 fn in_skipped_range(slot: &str, selected: &str, time: &str, without_time: &str) -> String {
+    let (xid, is_restored) = (full_xid("o.xmin"), may_be_restored());
+    let is_foreign = "s.cluster <> (select system_identifier::text from pg_control_system())";
+    let is_in_table = "coalesce(s.relation, o.tableoid) = o.tableoid";
+    let is_after_start = format!("{is_foreign} or {is_in_table} and ({xid} >= s.from or {is_restored})");
+    let is_before_end = format!("case when {is_foreign} then {is_restored} else {xid} < s.to end");
+    let end_time = "coalesce(s.at, case when s.from = 0 then r.created_at end)";
+    let may_be_updated_since = format!("coalesce({time} <= {end_time}, {without_time})");
     format!(
-        r#"exists (select from postrider.relay r, lateral (
-             select * from jsonb_to_recordset(r.skipped) s
-               (relation oid, "from" bigint, "to" bigint, at timestamptz, empty boolean, cluster text, given_up boolean)
-             union all
-             select null, 0, {schema_xid}, null, r.skipped @> '[{{"relation": null, "from": 0}}]', null, null from pg_attribute a
-             where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1) s,
-             lateral (select s.cluster <> (select system_identifier::text from pg_control_system())) c (is_foreign)
+        "exists (select from postrider.relay r, lateral ({}) s
            where r.slot = {} and s.empty is not true and {selected}
-             and (c.is_foreign or coalesce(s.relation, o.tableoid) = o.tableoid and ({xid} >= s.from or {is_restored}))
-             and (case when c.is_foreign then {is_restored} else {xid} < s.to end
-               or coalesce({time} <= coalesce(s.at, case when s.from = 0 then r.created_at end), {without_time})))"#,
+             and ({is_after_start}) and ({is_before_end} or {may_be_updated_since}))",
+        ranges(),
         literal(slot),
-        is_restored = may_be_restored(),
-        schema_xid = full_xid("a.xmin"),
-        xid = full_xid("o.xmin"),
+    )
+}
+
+/// A query for the skipped ranges of the relay `r`.
+///
+/// Release 0.1 did not record them. A row that is older than the schema therefore counts as skipped, unless a backfill has sent
+/// it or a recorded range covers it. The age of the schema is read from the catalog row of the column `ctid`, which is written
+/// only when its table is created.
+fn ranges() -> String {
+    format!(
+        r#"select * from jsonb_to_recordset(r.skipped) s
+             (relation oid, "from" bigint, "to" bigint, at timestamptz, empty boolean, cluster text, given_up boolean)
+           union all
+           select null, 0, {}, null, r.skipped @> '[{{"relation": null, "from": 0}}]', null, null from pg_attribute a
+           where r.existing_rows is null and a.attrelid = r.tableoid and a.attnum = -1"#,
+        full_xid("a.xmin")
     )
 }
 

@@ -1,12 +1,10 @@
-//! Writes the marks of one table, so that a row that fails holds up no other.
-
-use std::collections::BTreeMap;
+//! Describes a table whose rows are marked, and runs statements on it.
 
 use postrider_relay::RowFilter;
 use tokio_postgres::Row;
 
 use super::row::key::TableKey;
-use super::row::mark::{Mark, count_marks};
+use super::row::mark::Mark;
 use crate::connect::admin::Admin;
 use crate::connect::client::text_parameters;
 use crate::connect::sqlstate::Operation;
@@ -15,7 +13,7 @@ use crate::outbox_table::Outbox;
 use crate::preflight::untrusted_code::Access;
 use crate::prune::retry::STATEMENT_LIMIT;
 use crate::sql::quote::quoted;
-use crate::sql::target::{Marking, RelayTarget};
+use crate::sql::target::{Marking, RelayTarget, TableName};
 use crate::{preflight, source};
 
 /// The location of a row's version: its table or partition, and its ctid.
@@ -41,13 +39,6 @@ pub(super) struct Table<'a> {
     filter_inputs: Outbox,
 }
 
-/// The result of [`Table::write`].
-#[derive(Default)]
-pub(super) struct Written {
-    pub(super) rows: u64,
-    pub(super) errors: BTreeMap<Place, String>,
-}
-
 impl<'a> Table<'a> {
     /// Describes the target's tables that exist. There are none if marking is off.
     pub(super) async fn all(
@@ -56,31 +47,44 @@ impl<'a> Table<'a> {
         filter: Option<&'a RowFilter>,
     ) -> Result<Vec<Self>, Error> {
         let (Some(marking), mut tables) = (target.marking(), Vec::new()) else { return Ok(Vec::new()) };
-        for outbox in source::outboxes(admin, target, target.mapping()).await? {
-            let mark = Mark::find(&outbox, marking)?.with_further(&outbox, target.further_marks())?;
-            let key = TableKey::find(admin, target, &outbox).await?;
-            let mut filter_inputs = outbox.clone();
-            filter_inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
-            tables.push(Self {
-                admin,
-                target,
-                outbox,
-                mark,
-                key,
-                what: action(marking),
-                marking,
-                filter,
-                filter_inputs,
-            });
+        for name in target.tables() {
+            tables.extend(Self::find(admin, target, marking, filter, name).await?);
         }
         Ok(tables)
+    }
+
+    /// Describes one table, if it exists.
+    pub(super) async fn find(
+        admin: &'a Admin,
+        target: &'a RelayTarget,
+        marking: &'a Marking,
+        filter: Option<&'a RowFilter>,
+        name: &TableName,
+    ) -> Result<Option<Self>, Error> {
+        let Some(outbox) = source::outbox(admin, name, target.mapping()).await? else { return Ok(None) };
+        let outbox = outbox.with_due(target);
+        let mark = Mark::find(&outbox, marking)?.with_further(&outbox, target.further_marks())?;
+        let key = TableKey::find(admin, target, &outbox).await?;
+        let mut filter_inputs = outbox.clone();
+        filter_inputs.columns.retain(|column| filter.is_some_and(|filter| filter.reads(&column.name)));
+        Ok(Some(Self {
+            admin,
+            target,
+            outbox,
+            mark,
+            key,
+            what: action(marking),
+            marking,
+            filter,
+            filter_inputs,
+        }))
     }
 
     pub(super) fn unique_key(&self) -> Option<&TableKey> {
         self.key.as_ref().filter(|key| key.is_unique)
     }
 
-    /// The columns of the row `o` that [`Self::is_selected`] and [`Self::write`] need.
+    /// The columns of the row `o` that [`Self::is_selected`] and [`mark_statement`] need.
     pub(super) fn select_list(&self) -> String {
         format!(
             "o.tableoid, o.ctid::text, o.xmin::text, {} as inputs",
@@ -144,52 +148,6 @@ impl<'a> Table<'a> {
     pub(super) async fn require_trusted_code(&self) -> Result<(), Error> {
         preflight::require_trusted_code(self.admin, &self.outbox.name, Access::of(self.marking)).await
     }
-
-    /// Marks these rows, unless they are locked or have changed since they were selected.
-    pub(super) async fn write(&self, rows: &[&Row]) -> Result<Written, Error> {
-        let mut by_partition = BTreeMap::<u32, Vec<&Row>>::new();
-        for row in rows {
-            by_partition.entry(row.get("tableoid")).or_default().push(row);
-        }
-        let (statement, mut written) = (&mark_statement(&self.outbox, &self.mark), Written::default());
-        for (partition, rows) in by_partition {
-            self.require_trusted_code().await?;
-            let (changed, failed) = isolate_failures(&rows, |rows| async move {
-                let list = |name: &str| rows.iter().map(|row| row.get(name)).collect::<Vec<&str>>().join(" ");
-                self.query(statement, &[&partition.to_string(), &list("ctid"), &list("xmin")]).await
-            })
-            .await?;
-            written.rows += count_marks(&changed);
-            written.errors.extend(failed.into_iter().map(|(row, error)| (place(row), error)));
-        }
-        Ok(written)
-    }
-}
-
-/// Calls `run` for all items, and after an error for each half of them. Returns the results, and the items that fail on their
-/// own. An error that also occurs without any item is not caused by one, and fails the whole call.
-pub(super) async fn isolate_failures<'a, T, R, F>(
-    items: &'a [T],
-    run: impl Fn(&'a [T]) -> F,
-) -> Result<(Vec<R>, Vec<(&'a T, String)>), Error>
-where
-    F: Future<Output = Result<Vec<R>, Error>>,
-{
-    let (mut parts, mut results, mut failed) = (vec![items], Vec::new(), Vec::new());
-    while let Some(part) = parts.pop() {
-        match run(part).await {
-            Ok(more) => results.extend(more),
-            Err(error) => {
-                run(&[]).await?;
-                if part.len() > 1 {
-                    parts.extend(part.chunks(part.len().div_ceil(2)));
-                } else {
-                    failed.extend(part.first().map(|item| (item, error.to_string())));
-                }
-            }
-        }
-    }
-    Ok((results, failed))
 }
 
 /// The name of the operation in error messages.
@@ -198,7 +156,7 @@ pub(super) fn action(marking: &Marking) -> &'static str {
 }
 
 /// Returns a statement that marks rows of the table or partition $1. The parameter $2 lists their ctids, and $3 their
-/// transaction ids, because a newer row may have reused a ctid. Pass the statement's result to [`count_marks`].
+/// transaction ids, because a newer row may have reused a ctid.
 pub(super) fn mark_statement(outbox: &Outbox, mark: &Mark) -> String {
     let (table, lock) = (outbox.from(), mark.lock());
     let condition = format!(

@@ -16,7 +16,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem};
 use crate::marking::row::key::{TableKey, has_receipts};
 use crate::marking::row::mark::Mark;
-use crate::marking::skipped::{may_be_given_up, may_be_skipped, may_have_changed};
+use crate::marking::skipped::{has_dropped_receipts, may_be_given_up, may_be_skipped, may_have_changed};
 use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
@@ -176,20 +176,25 @@ pub async fn find_events(
 /// An SQL expression that is true if a mark or a receipt shows that the row `o` was sent, and false if the row has neither
 /// and the relay does not store its event. It is null if the marks prove nothing.
 async fn mark_evidence(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<String, Error> {
-    if let Some(Ok(mark)) = target.marking().map(|marking| Mark::find(outbox, marking))
-        && has_receipts(admin, "select").await?
-        && let Some(key) = TableKey::find_unique(admin, target, outbox).await?
+    let Some(Ok(mark)) = target.marking().map(|marking| Mark::find(outbox, marking)) else {
+        return Ok("null::boolean".to_owned());
+    };
+    let slot = target.slot();
+    let by_mark =
+        format!("when {} then nullif(not {}, false)", mark.is_marked, may_be_given_up(slot, outbox));
+    if has_receipts(admin, "select").await?
+        && let Some(key) = TableKey::find(admin, target, outbox).await?
+        && (key.is_unique || has_dropped_receipts(admin, slot).await?)
     {
-        let slot = target.slot();
         return Ok(format!(
-            "case when {} then true when {} then nullif(not {}, false) when not {} then false end",
+            "case when {} then true {by_mark} when {} and not {} then false end",
             key.has_receipt(slot),
-            mark.is_marked,
-            may_be_given_up(slot, outbox),
+            mark.is_unmarked,
             key.is_tracked(slot)
         ));
     }
-    Ok("null::boolean".to_owned())
+    // With such a filter, every marked row would otherwise count as filtered.
+    Ok(if target.has_filter_on_mark() { format!("case {by_mark} end") } else { "null::boolean".to_owned() })
 }
 
 /// The gap that may contain a row which the transaction `xid` has written to `relation`.

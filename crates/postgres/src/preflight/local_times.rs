@@ -60,9 +60,7 @@ pub async fn check_time_column(
     if rows.is_empty() {
         return Ok(Vec::new());
     }
-    // An ordinary session sets its zone to UTC at login, which hides the server's setting. One for a pooler does not.
-    let unpinned = Box::pin(Admin::connect(&admin.0.server.clone().allow_pooler())).await;
-    let (admin, mut problems) = (unpinned.as_ref().unwrap_or(admin), Vec::new());
+    let (admin, mut problems) = (&with_default_zone(admin).await, Vec::new());
     for row in &rows {
         let table = TableName { schema: row.get("schema"), table: row.get("name") };
         let named = match Zone::of(row.get("expression")) {
@@ -70,11 +68,7 @@ pub async fn check_time_column(
             Some(Zone::Session) => None,
             None => continue,
         };
-        let parameters = [Some(&*table.schema), Some(&table.table), named];
-        let zones = admin
-            .query_nullable(WHAT, Operation::Operate, include_str!("local_times/zone.sql"), &parameters)
-            .await?;
-        let Some(zone) = zones.first().map(|row| row.get::<_, &str>("zone")) else { continue };
+        let Some(zone) = local_zone(admin, &table, named).await? else { continue };
         let alter = format!("alter column {}", quoted(column));
         let (effect, change) = if row.get("has_fixed_type") {
             ("corrects only new rows", format!("{alter} set default (now() at time zone 'UTC')"))
@@ -85,7 +79,7 @@ pub async fn check_time_column(
                 format!(
                     "{alter} type timestamptz using {} at time zone {}{default}",
                     quoted(column),
-                    literal(zone)
+                    literal(&zone)
                 ),
             )
         };
@@ -101,6 +95,25 @@ pub async fn check_time_column(
         );
     }
     Ok(problems)
+}
+
+/// Returns a connection for [`local_zone`]. An ordinary session sets its zone to UTC at login, which hides the server's setting.
+/// One for a pooler does not.
+pub(crate) async fn with_default_zone(admin: &Admin) -> Admin {
+    Box::pin(Admin::connect(&admin.0.server.clone().allow_pooler())).await.unwrap_or_else(|_| admin.clone())
+}
+
+/// The zone `named`, or else that of the table's writers. Returns `None` if it is always equal to UTC.
+pub(crate) async fn local_zone(
+    admin: &Admin,
+    table: &TableName,
+    named: Option<&str>,
+) -> Result<Option<String>, Error> {
+    let parameters = [Some(&*table.schema), Some(&table.table), named];
+    let zones = admin
+        .query_nullable(WHAT, Operation::Operate, include_str!("local_times/zone.sql"), &parameters)
+        .await?;
+    Ok(zones.first().map(|row| row.get("zone")))
 }
 
 #[cfg(test)]

@@ -14,6 +14,11 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::sql::position;
 
+const STORE: &str = "store the rebuilt message";
+
+const MAY_UPDATE_KEY: &str = "select from pg_attribute
+    where attrelid = 'postrider.quarantine'::regclass and attname = 'row_key' and has_column_privilege(attrelid, attnum, 'update')";
+
 /// The message that the current configuration gives a stored event.
 #[derive(Clone, Debug)]
 pub struct RebuiltMessage {
@@ -23,6 +28,8 @@ pub struct RebuiltMessage {
     pub message: StoredMessage,
     /// Whether only the exchange and the routing key are known.
     pub is_route_only: bool,
+    /// The key and the hash of the outbox row from which it was built, if the relay marks rows.
+    pub row_key: Option<Box<str>>,
 }
 
 impl RebuiltMessage {
@@ -34,7 +41,16 @@ impl RebuiltMessage {
         } else {
             include_str!("rewrite/message.sql")
         };
-        self.finds_row(admin, slot, "store the rebuilt message", statement).await
+        let is_stored = self.finds_row(admin, slot, STORE, statement).await?;
+        // Without the privilege, the event keeps its old hash, and the relay reports a corrected row as left out.
+        if let Some(row_key) = self.row_key.as_deref().filter(|_| is_stored)
+            && admin.exists(STORE, Operation::Operate, MAY_UPDATE_KEY, &[]).await?
+        {
+            let Position { commit_lsn, index } = self.position;
+            let parameters = [slot, &commit_lsn.to_string(), &index.to_string(), row_key];
+            admin.query(STORE, Operation::Operate, include_str!("rewrite/row_key.sql"), &parameters).await?;
+        }
+        Ok(is_stored)
     }
 
     /// Whether the row has another message. If only the route is known, only the exchange is compared, because outbox rows

@@ -205,9 +205,12 @@ impl Transaction<'_> {
         let outbox_row = column(rows, |row| {
             row.draft.row.as_deref().filter(|_| kept_row(row)).map(|json| encoding.json(json))
         });
-        // A key that the database's encoding may reject must not keep the event from being stored.
+        // A key that the database's encoding may reject must not keep the event from being stored. Its receipt is then
+        // empty, which the relay reports.
         let row_key = column(rows, |row| {
-            row.row_key.as_deref().filter(|key| encoding != TextEncoding::Ascii || key.is_ascii())
+            row.row_key
+                .as_deref()
+                .map(|key| if encoding != TextEncoding::Ascii || key.is_ascii() { key } else { "{}" })
         });
         let parameters: [super::Parameter<'_>; 26] = [
             (&commit_lsn, Type::PG_LSN_ARRAY),

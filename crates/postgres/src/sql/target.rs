@@ -26,6 +26,7 @@ pub struct RelayTarget {
     due: Box<str>,
     marking: Option<Box<Marking>>,
     further_marks: Vec<FurtherMark>,
+    mapped_columns: Vec<String>,
     archive: Option<Box<TableName>>,
     message_ids: Vec<Template>,
 }
@@ -138,6 +139,7 @@ impl RelayTarget {
             due: Box::default(),
             marking: None,
             further_marks: Vec::new(),
+            mapped_columns: Vec::new(),
             archive: None,
             message_ids: Vec::new(),
         })
@@ -290,6 +292,28 @@ impl RelayTarget {
             .and_then(Marking::column)
             .into_iter()
             .chain(self.further_marks.iter().map(|mark| &*mark.column))
+    }
+
+    /// The filters that test a column which marking writes.
+    pub(crate) fn filters_on_marks(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.filter_values().filter(|(column, _)| self.marked_columns().any(|marked| marked == *column))
+    }
+
+    /// Whether `outbox.only` tests a column that marking writes, as it must if a mark moves its row to another partition.
+    #[doc(hidden)]
+    pub fn has_filter_on_mark(&self) -> bool {
+        self.filters_on_marks().next().is_some()
+    }
+
+    /// Names all columns that make up an event, including the optional ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_mapped_columns<'a>(self, columns: impl IntoIterator<Item = &'a str>) -> RelayTarget {
+        RelayTarget { mapped_columns: columns.into_iter().map(str::to_owned).collect(), ..self }
+    }
+
+    pub(crate) fn mapped_columns(&self) -> &[String] {
+        &self.mapped_columns
     }
 
     /// Names a table to which pruning moves rows instead of deleting them.

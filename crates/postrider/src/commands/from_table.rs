@@ -4,6 +4,7 @@ mod guess;
 
 use std::process::ExitCode;
 
+use postrider_postgres::internal::marking::Partitioning;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{Admin, TableName, TableSample};
 use postrider_relay::{MappingSettings, Template};
@@ -39,7 +40,7 @@ pub(crate) async fn from_table(config: &Config, name: &TableName, json: bool) ->
             notice(&format!("using only column names and types: {error}"));
         }
         let status = read_status(&admin, &table).await;
-        proposal.guess(name, &table, status.as_ref());
+        proposal.guess(name, &table, status.as_ref(), &Partitioning::read(&admin, name).await?);
     }
     let text = format!("[outbox]\n{}\n", proposal.lines.join("\n"));
     if json {

@@ -61,7 +61,7 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
             .map(|problem| problem.to_string()),
     );
     problems.extend(row_selection::check_types(&admin, &target).await.err().map(|error| error.to_string()));
-    let (serious, minor): (Vec<_>, Vec<_>) = row_selection::doubts(&admin, &config.outbox, true)
+    let (serious, minor): (Vec<_>, Vec<_>) = row_selection::doubts(&admin, &target, &config.outbox, true)
         .await
         .into_iter()
         .partition(|doubt| doubt.is_serious);

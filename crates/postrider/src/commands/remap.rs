@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use postrider_postgres::internal::{OutboxRow, RebuiltMessage, StoredEvent, operator};
+use postrider_postgres::internal::{OutboxRow, RebuiltMessage, StoredEvent, marking, operator};
 use postrider_postgres::{Admin, RelayTarget};
+use postrider_relay::internal::Item;
 use postrider_relay::quarantine::{AggregateHash, StoredMessage};
 use postrider_relay::{Change, HeaderValue, Mapped, MappingSettings, Position, Role, Template};
 
@@ -25,8 +26,8 @@ const NO_ROW: &str =
 const NOT_STORED: &str =
     "the event has been sent or stopped meanwhile, or the database's encoding lacks a character";
 
-/// A message, and whether only its route is new. The error says why the stored message stays.
-type Rebuilt = Result<(StoredMessage, bool), String>;
+/// The error says why the stored message stays.
+type Rebuilt = Result<RebuiltMessage, String>;
 
 /// Rebuilds and stores the messages at these positions, prints a summary, and returns how many were stored.
 pub(super) async fn remap(admin: &Admin, config: &Config, positions: &[Position]) -> anyhow::Result<u64> {
@@ -59,7 +60,7 @@ pub(super) async fn rebuild(
     admin: &Admin,
     config: &Config,
     positions: &[Position],
-) -> anyhow::Result<Vec<Result<RebuiltMessage, String>>> {
+) -> anyhow::Result<Vec<Rebuilt>> {
     let (target, settings) = (build::target(config)?, build::mapping(config));
     // The relay has accepted these events, so a status column that has changed since must not hide them.
     let mut mapper = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
@@ -67,13 +68,12 @@ pub(super) async fn rebuild(
     let events = operator::stored_events_at(admin, target.slot(), positions).await?;
     let ids = events.iter().filter_map(|stored| stored.outbox_id.clone()).collect();
     let rows = operator::outbox_rows_by_id(admin, &target, &settings.columns, ids).await?;
-    let one = |stored: &StoredEvent| {
-        let result = match from_outbox(&mut mapper, stored, &rows)? {
-            Some(result) => result,
-            None => from_stored_parts(router.as_mut(), &target, stored)?,
-        };
-        let position = stored.event.position;
-        Ok(result.map(|(message, is_route_only)| RebuiltMessage { position, message, is_route_only }))
+    if config.outbox.marking().is_some() {
+        mapper.set_key_columns(marking::key_columns(admin, &target).await?);
+    }
+    let one = |stored: &StoredEvent| match from_outbox(&mut mapper, stored, &rows)? {
+        Some(result) => Ok(result),
+        None => from_stored_parts(router.as_mut(), &target, stored),
     };
     events.iter().map(one).collect()
 }
@@ -92,14 +92,18 @@ fn from_outbox(
 ) -> anyhow::Result<Option<Rebuilt>> {
     let mut results = Vec::new();
     for row in rows.iter().filter(|row| row.id.is_some() && row.id == stored.outbox_id) {
-        let (aggregate, result) =
-            match mapper.map(row, stored.event.position, stored.committed_us.unwrap_or(0))?.0 {
-                Change::Event(event) => {
-                    (Some(AggregateHash::of(&event.aggregate)), to_stored(event, stored.is_replay))
-                }
-                Change::Refused(row) => (row.aggregate.as_ref().map(AggregateHash::of), Err(row.detail)),
-                _ => continue,
-            };
+        let position = stored.event.position;
+        let item = mapper.item(row, position, stored.committed_us.unwrap_or(0))?;
+        let row_key = if let Item::Event(event) = &item { event.row_key.clone() } else { None };
+        let (aggregate, result) = match Change::from(item) {
+            Change::Event(event) => {
+                (Some(AggregateHash::of(&event.aggregate)), to_stored(event, stored.is_replay))
+            }
+            Change::Refused(row) => (row.aggregate.as_ref().map(AggregateHash::of), Err(row.detail)),
+            _ => continue,
+        };
+        let result =
+            result.map(|message| RebuiltMessage { position, message, is_route_only: false, row_key });
         results.push((aggregate.zip(stored.aggregate).is_none_or(|(new, old)| new == old), result));
     }
     if results.is_empty() {
@@ -119,7 +123,7 @@ fn from_outbox(
     }))
 }
 
-fn to_stored(mapped: Mapped, is_replay: bool) -> Rebuilt {
+fn to_stored(mapped: Mapped, is_replay: bool) -> Result<StoredMessage, String> {
     let convert = |message| {
         let mut stored = StoredMessage::from(&message);
         stored.headers.extend(is_replay.then(|| ("postrider_replay".into(), HeaderValue::Bool(true))));
@@ -127,7 +131,7 @@ fn to_stored(mapped: Mapped, is_replay: bool) -> Rebuilt {
     };
     let further =
         mapped.further.into_iter().rev().map(|result| result.map(convert).map_err(|row| row.detail));
-    Ok((StoredMessage { further: further.collect::<Result<_, _>>()?, ..convert(mapped.message) }, false))
+    Ok(StoredMessage { further: further.collect::<Result<_, _>>()?, ..convert(mapped.message) })
 }
 
 /// Settings that compute only the route, from [`STORED_PARTS`]. Returns `None` if it depends on anything else.
@@ -170,7 +174,12 @@ fn from_stored_parts(
     };
     columns.push(("payload", ""));
     Ok(match router.map(&OutboxRow::of_texts(&target.tables()[0], &columns), event.position, 0)?.0 {
-        Change::Event(mapped) => Ok((StoredMessage::from(&mapped.message), true)),
+        Change::Event(mapped) => Ok(RebuiltMessage {
+            position: event.position,
+            message: StoredMessage::from(&mapped.message),
+            is_route_only: true,
+            row_key: None,
+        }),
         Change::Refused(row) => Err(row.detail),
         _ => Err(NO_ROW.to_owned()),
     })

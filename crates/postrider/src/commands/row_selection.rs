@@ -1,7 +1,7 @@
 //! Compares the settings that select rows with the rows that a table has, so that no unsent row is left out unnoticed.
 
 use postrider_postgres::internal::operator::{self, DeclaredValues};
-use postrider_postgres::internal::{Marking, doctor};
+use postrider_postgres::internal::{Marking, doctor, marking};
 use postrider_postgres::{Admin, Error, RelayTarget, TableColumn, TableName, TableSample, TypeClass};
 use postrider_relay::internal::filter_matches;
 
@@ -12,7 +12,7 @@ use crate::output::table::{count, escape};
 /// How many of a column's values a message lists.
 const LISTED_MAX: usize = 5;
 
-/// A reason to believe that the settings leave out rows that are to be sent.
+/// A reason to believe that the settings leave out rows that are to be sent, or mark them wrongly.
 pub(super) struct Doubt {
     pub(super) what: String,
     pub(super) why: String,
@@ -34,8 +34,8 @@ pub(super) async fn check_types(admin: &Admin, target: &RelayTarget) -> Result<(
 }
 
 /// Examines the tables that the role may read. With `scans`, it counts the values of a status column in the whole table.
-pub(super) async fn doubts(admin: &Admin, outbox: &Outbox, scans: bool) -> Vec<Doubt> {
-    let (marking, mut doubts) = (outbox.marking(), Vec::new());
+pub(super) async fn doubts(admin: &Admin, target: &RelayTarget, outbox: &Outbox, scans: bool) -> Vec<Doubt> {
+    let (marking, mut doubts) = (outbox.marking(), doubts_about_marks(admin, target, outbox).await);
     // A preset's filter is known to be right, also if no row matches it.
     let mut filtered: Vec<&str> = outbox.filtered().filter(|_| outbox.layout.is_none()).collect();
     filtered.sort_unstable();
@@ -81,6 +81,15 @@ pub(super) async fn doubts(admin: &Admin, outbox: &Outbox, scans: bool) -> Vec<D
         }
     }
     doubts
+}
+
+/// Finds marks that would be sent as events, and items of `outbox.published_also` that look like several.
+pub(super) async fn doubts_about_marks(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Vec<Doubt> {
+    let repeated = marking::check_partition_keys(admin, target).await.unwrap_or_default().into_iter();
+    let repeated = repeated.map(|problem| Doubt { what: problem.what, why: problem.why, is_serious: true });
+    let joined =
+        outbox.joined_marks().map(|(what, why)| Doubt { what, why: why.to_owned(), is_serious: false });
+    repeated.chain(joined).collect()
 }
 
 /// Finds a filter that a constraint rules out, or that misspells the column's default.

@@ -2,7 +2,7 @@
 
 use postrider_postgres::internal::{EventFilter, OutboxRow, operator};
 use postrider_postgres::{Admin, RelayTarget};
-use postrider_relay::internal::Item;
+use postrider_relay::internal::{Item, KeyColumns};
 use postrider_relay::{AggregateKey, Change, Frame, Mapper, MappingSettings, Position};
 
 use crate::cli;
@@ -68,6 +68,11 @@ impl RowMapper {
         Self(mapper)
     }
 
+    /// Makes [`Self::item`] return the keys of these tables' rows.
+    pub(super) fn set_key_columns(&mut self, keys: Vec<KeyColumns>) {
+        self.0.set_key_columns(keys);
+    }
+
     /// Returns the row's event, and its due time if it is scheduled.
     pub(super) fn map(
         &mut self,
@@ -75,6 +80,17 @@ impl RowMapper {
         position: Position,
         committed_us: i64,
     ) -> anyhow::Result<(Change, Option<i64>)> {
+        let item = self.item(row, position, committed_us)?;
+        let due_us = if let Item::Event(event) = &item { event.due_us } else { None };
+        Ok((item.into(), due_us))
+    }
+
+    pub(super) fn item(
+        &mut self,
+        row: &OutboxRow,
+        position: Position,
+        committed_us: i64,
+    ) -> anyhow::Result<Item> {
         self.0.set_commit_time(committed_us);
         // The frames describe the table and then insert the row, so the last change is the event.
         let mut item = Item::Description;
@@ -83,7 +99,6 @@ impl RowMapper {
                 item = self.0.map_change(bytes, position)?;
             }
         }
-        let due_us = if let Item::Event(event) = &item { event.due_us } else { None };
-        Ok((item.into(), due_us))
+        Ok(item)
     }
 }

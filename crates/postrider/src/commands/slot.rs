@@ -157,6 +157,9 @@ async fn create(config: &Config, name: &str, options: SlotOptions, json: bool) -
         &mut |progress: Progress| if json { print_waiting(&progress) } else { print_progress(&progress) };
     let is_new =
         preflight::inspect(&admin, &target).await.is_ok_and(|inspection| inspection.record.is_none());
+    if is_new && let Some(problem) = marking::check_partition_keys(&admin, &target).await?.pop() {
+        return Err(postrider_postgres::Error::from(problem).into());
+    }
     marking::delete_orphaned_receipts(&admin, name).await?;
     let created = setup::slot_create(&admin, &target, options, on_progress).await?;
     if is_new {

@@ -33,6 +33,7 @@ pub(crate) fn target(config: &Config) -> Result<RelayTarget, ConfigError> {
     let marked_columns = marking.as_ref().and_then(Marking::column).into_iter().chain(further_columns);
     let target = target.with_columns(mapping(config).required_columns().into_iter().chain(marked_columns));
     let target = target
+        .with_mapped_columns(mapping(config).mapped_columns())
         .with_marking(marking)
         .with_further_marks(further_marks)
         .with_archive(config.prune.archive_table.clone());

@@ -102,6 +102,23 @@ impl Outbox {
         self.published_also.iter().filter_map(|text| further_mark(text).ok()).collect()
     }
 
+    /// Returns a warning and advice for each item of `published_also` that is probably a list of assignments.
+    pub(crate) fn joined_marks(&self) -> impl Iterator<Item = (String, &'static str)> {
+        self.published_also.iter().filter_map(|item| {
+            let (column, value) = item.split_once('=')?;
+            let is_joined = value.split('\'').step_by(2).any(|unquoted| unquoted.contains('='));
+            let what = format!(
+                "outbox.published_also sets the column {:?} to the text {:?}",
+                column.trim(),
+                value.trim()
+            );
+            is_joined.then_some((
+                what,
+                "write one item for each column, or put a constant with = in single quotes",
+            ))
+        })
+    }
+
     /// Returns the names of the columns in `only`.
     pub(crate) fn filtered(&self) -> impl Iterator<Item = &str> {
         self.filters().map(|(column, _)| column)

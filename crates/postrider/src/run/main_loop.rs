@@ -22,6 +22,7 @@ use tracing::{info, warn};
 use super::log_messages;
 use super::maintenance::Maintenance;
 use super::marking::receipt_writer::ReceiptWriter;
+use super::marking::route_guard::RouteGuard;
 use super::quarantine_worker::QuarantineWorker;
 use super::source::{EventSource, IdScope, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
@@ -30,7 +31,6 @@ use crate::metrics::{Metrics, Side};
 use crate::output::table::escape;
 use crate::signals::Signals;
 use crate::traces::Traces;
-use acknowledge::RouteGuard;
 use handover::Handover;
 use readiness::PUBLISH_EVERY;
 use standby_probe::StandbyProbe;
@@ -134,7 +134,7 @@ impl<S: EventSource> MainLoop<S> {
             quarantine_error: None,
             standby_probe,
             handover: Handover::new(config)?,
-            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), Arc::clone(&metrics)),
+            maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics),
             receipts: ReceiptWriter::default(),
             route_guard: None,
             drops_unrouted: config.quarantine.drops_unrouted,
@@ -167,7 +167,7 @@ impl<S: EventSource> MainLoop<S> {
             {
                 return Box::pin(self.close(deadline)).await;
             }
-            if caught_up && self.receipts.is_idle() && self.source.on_caught_up() {
+            if caught_up && self.receipts.gate.is_idle() && self.source.on_caught_up() {
                 self.end_session(SessionState::Starting);
             }
             if let Err(problem) = self.handle_next_input(&mut signals).await {
@@ -182,9 +182,9 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     async fn handle_next_input(&mut self, signals: &mut Signals) -> Result<(), Box<FatalProblem>> {
-        self.check_route_guard()?;
+        self.route_guard.as_ref().map_or(Ok(()), RouteGuard::check)?;
         let is_prepared = self.receipts.is_prepared();
-        let accepting = is_prepared && self.receipts.has_room() && self.relay.accepting();
+        let accepting = is_prepared && self.receipts.gate.has_room() && self.relay.accepting();
         let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
         let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
         let competes = self.update_standby_probe();
@@ -223,7 +223,7 @@ impl<S: EventSource> MainLoop<S> {
             }
         }
         self.acknowledge(None);
-        if let Some(keys) = self.maintenance.take_key_columns() {
+        if let Some(keys) = self.maintenance.marker.take_key_columns() {
             self.relay.set_key_columns(keys);
         }
         if let Some(traces) = &mut self.traces {
@@ -247,9 +247,7 @@ impl<S: EventSource> MainLoop<S> {
                 self.session = SessionState::Open;
                 self.quarantine.on_session_start(&session);
                 self.discard_receipts();
-                if let Some(target) = self.maintenance.marked_target() {
-                    self.receipts = ReceiptWriter::new(target, &session);
-                }
+                self.receipts = self.maintenance.marker.start_session(&session);
                 self.maintenance.on_session_start(session.server);
                 self.relay.follow_tables(session.tables);
                 self.relay.follow_routes(&session.routes);
@@ -437,7 +435,7 @@ impl<S: EventSource> MainLoop<S> {
         let deadline = Instant::now() + limit;
         let last = self.finish_receipts(limit / 2).await;
         if last < snapshot.reported {
-            unacknowledged += self.receipts.queued_rows();
+            unacknowledged += self.receipts.gate.queued_rows();
         }
         let limit = deadline.saturating_duration_since(Instant::now());
         let traces = OptionFuture::from(self.traces.map(|traces| traces.close(limit)));

@@ -19,11 +19,10 @@ use std::time::Duration;
 
 use futures_util::future::{LocalBoxFuture, join4};
 use postrider_postgres::{RelayTarget, Server};
-use postrider_relay::internal::{KeyColumns, SentRow};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::marking::marker;
+use super::marking::marker::MarkerTask;
 use crate::config::Config;
 use crate::health::HealthState;
 use crate::metrics::Metrics;
@@ -38,6 +37,7 @@ pub(super) struct Maintenance {
     pub(super) warned_of_offset: bool,
     pub(super) filter_watch: FilterWatch,
     pub(super) drop_watch: DropWatch,
+    pub(super) marker: Rc<MarkerTask>,
     context: Rc<Context>,
     /// The server of the open session.
     server: Option<Server>,
@@ -45,13 +45,11 @@ pub(super) struct Maintenance {
 }
 
 /// The settings and state of the tasks, which outlive a session.
-pub(super) struct Context {
-    pub(super) config: Config,
-    pub(super) target: RelayTarget,
-    pub(super) health_state: Arc<HealthState>,
-    pub(super) metrics: Arc<Metrics>,
+struct Context {
+    config: Config,
+    target: RelayTarget,
+    health_state: Arc<HealthState>,
     next_prune: Cell<Instant>,
-    pub(super) marker: marker::Memory,
     /// The number of quarantined events according to the state machine; `None` until the session has loaded it.
     quarantine_total: watch::Sender<Option<u64>>,
 }
@@ -61,17 +59,18 @@ impl Maintenance {
         config: &Config,
         target: RelayTarget,
         health_state: Arc<HealthState>,
-        metrics: Arc<Metrics>,
+        metrics: &Arc<Metrics>,
     ) -> Self {
         let (next_prune, quarantine_total) = (Cell::new(Instant::now()), watch::Sender::new(None));
-        let (config, marker) = (config.clone(), marker::Memory::default());
-        metrics.set_unmarked_rows(0);
+        let marker = Rc::new(MarkerTask::new(config, &target, &health_state, metrics));
+        let (config, filter_watch) = (config.clone(), FilterWatch::new(&target));
         let monitor = Monitor::new(&config);
-        let context = Context { config, target, health_state, metrics, next_prune, marker, quarantine_total };
+        let context = Context { config, target, health_state, next_prune, quarantine_total };
         Self {
             monitor,
             warned_of_offset: false,
-            filter_watch: FilterWatch::default(),
+            filter_watch,
+            marker,
             drop_watch: DropWatch::default(),
             server: None,
             context: Rc::new(context),
@@ -80,13 +79,11 @@ impl Maintenance {
     }
 
     pub(super) fn on_session_start(&mut self, server: Server) {
-        let context = Rc::clone(&self.context);
-        self.running = None;
-        context.marker.clear();
+        let (context, marker) = (Rc::clone(&self.context), Rc::clone(&self.marker));
         self.server = Some(server.clone());
         self.running = Some(Box::pin(async move {
             let prune = outbox_pruner::run(&context, &server);
-            let mark = marker::run(&context, &server);
+            let mark = marker.run(&server);
             let count = quarantine_counts::run(&context, &server);
             Box::pin(join4(prune, mark, count, scheduling::run(&context, &server))).await;
         }));
@@ -95,29 +92,15 @@ impl Maintenance {
     pub(super) fn on_session_end(&mut self) {
         (self.running, self.server) = (None, None);
         self.context.quarantine_total.send_replace(None);
-        marker::report(&self.context, None);
-    }
-
-    /// The relay's target, if it marks rows.
-    pub(super) fn marked_target(&self) -> Option<&RelayTarget> {
-        self.context.config.outbox.marking().map(|_| &self.context.target)
-    }
-
-    /// The keys of the tables, if the marker has read them since the last call. A migration can change them during a session.
-    pub(super) fn take_key_columns(&self) -> Option<Vec<KeyColumns>> {
-        self.context.marker.keys.take()
-    }
-
-    pub(super) fn remember_sent_rows(&self, rows: Vec<SentRow>) {
-        self.context.marker.add(rows);
+        self.marker.report(None);
     }
 
     /// Cancels the tasks, and writes the last marks of the open session within `limit`. Describes the rows that are left.
     pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
         self.running = None;
         match &self.server {
-            Some(server) => marker::finish(&self.context, server, limit).await,
-            None => self.context.marker.describe_last_count(),
+            Some(server) => self.marker.finish(server, limit).await,
+            None => self.marker.describe_last_count(),
         }
     }
 

@@ -186,7 +186,7 @@ impl Mapper {
                     let is_copy = self.mapping.is_backfill || self.relations.is_copy(relation);
                     let mut row = self.mapping.map_row(layout, &new, position, is_copy);
                     let cell = |name: &str| new.get(self.relations.column_index(relation, name)?).copied();
-                    row.row_key = self.mapping.key_columns(layout).and_then(|columns| columns.key_of(cell));
+                    row.row_key = self.mapping.key_columns(layout).map(|columns| columns.key_of(cell));
                     Item::Event(row)
                 }
                 Some(Relation::Command(layout)) => match layout.read(&new, position) {

@@ -67,10 +67,8 @@ impl Mapping {
         let cell = |name: &str| {
             replay.columns.iter().position(|(column, ..)| **column == *name).map(|at| values[at])
         };
-        let row_key = self
-            .key_columns(&layout)
-            .filter(|_| destination.is_none())
-            .and_then(|columns| columns.key_of(cell));
+        let row_key =
+            self.key_columns(&layout).filter(|_| destination.is_none()).map(|columns| columns.key_of(cell));
         let origin =
             ReplayOrigin { slot: replay.slot, id: replay.id, is_redirected: replay.exchange.is_some() };
         let (due_us, inserted_us) = if replay.fired { (None, None) } else { (row.due_us, row.inserted_us) };

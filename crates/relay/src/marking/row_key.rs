@@ -19,42 +19,63 @@ pub struct KeyColumns {
     pub oid: u32,
     /// The columns that identify a row.
     pub key: Vec<String>,
-    /// The columns that make up its event.
+    /// The column with the event's id, which stands in for a key that a migration has replaced.
+    pub id: Option<String>,
+    /// The columns that make up its event, in the order of the table.
     pub content: Vec<String>,
 }
 
 /// Identifies an outbox row. It is stored as JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowKey {
     /// The table's name in SQL, which survives the restore of a dump.
     pub table: String,
     /// The table's OID, which survives a change of its name.
     pub oid: u32,
-    /// The printed value of each key column.
+    /// The printed value of each key column. It is empty if the row had neither a key nor an id when it was inserted.
     pub key: BTreeMap<String, String>,
     /// A hash of the content that the relay has read. A row with the same key and another hash was either updated, or
     /// inserted later. This is `None` if the key was taken from the table instead of an event.
     pub hash: Option<String>,
+    /// In place of [`Self::hash`], the hash that the row had when the key was taken from the table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adopted_hash: Option<String>,
+    /// The hashed columns, so that a new mapping or column does not look like new content. Release 0.8 did not list them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub columns: Option<Vec<String>>,
+    /// The value of [`KeyColumns::id`]. It can be omitted if it is part of the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
 }
 
 impl KeyColumns {
-    /// Returns the JSON of a row's [`RowKey`], or `None` if a key column is missing, NULL or not UTF-8. `cell` looks up a
-    /// column by name.
-    pub(crate) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Option<Box<str>> {
+    /// Returns the JSON of a row's [`RowKey`]. `cell` looks up a column by name. A row that is older than the table's key
+    /// is identified by its id.
+    pub(crate) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Box<str> {
         let text = |name: &str| match cell(name)? {
             Value::Text(bytes) => Some(bytes),
             Value::Null | Value::Unchanged | Value::Binary(_) => None,
         };
         let entry = |name: &String| Some((name.clone(), str::from_utf8(text(name)?).ok()?.to_owned()));
-        let key = self.key.iter().map(entry).collect::<Option<_>>()?;
+        let key: Option<BTreeMap<_, _>> = self.key.iter().map(entry).collect();
+        let key = key.unwrap_or_else(|| self.id.iter().filter_map(entry).collect());
+        let id = self.id.as_ref().filter(|name| !key.contains_key(*name)).and_then(entry);
+        let columns: Vec<_> = self.content.iter().filter(|name| cell(name).is_some()).cloned().collect();
         // The `postgres` crate computes the same hash in SQL.
         let mut hash = Sha256::new();
-        for name in &self.content {
+        for name in &columns {
             hash.update(text(name).unwrap_or(&[0xff]));
             hash.update([0]);
         }
-        let hash = Some(hex::encode(&hash.finalize()[..8]));
-        let row = RowKey { table: self.table.clone(), oid: self.oid, key, hash };
-        serde_json::to_string(&row).ok().map(Box::from)
+        let row = RowKey {
+            table: self.table.clone(),
+            oid: self.oid,
+            key,
+            hash: Some(hex::encode(&hash.finalize()[..8])),
+            adopted_hash: None,
+            columns: Some(columns),
+            id: id.map(|(_, value)| value),
+        };
+        serde_json::to_string(&row).expect("strings and numbers can be written as JSON").into()
     }
 }

@@ -1,4 +1,4 @@
--- Deletes the untried receipts of the relay $1 that new.sql does not return for the same $2, $3 and $4.
+-- Deletes the untried receipts of the relay $1 that queue/new.sql does not return for the same $2, $3 and $4.
 -- Schema: 12 and later
 delete from postrider.receipt
 where slot = $1 and retry_at = '-infinity'

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use postrider_relay::internal::{Item, RowKey};
-use postrider_relay::{Frame, Mapper, MappingSettings, Position};
+use postrider_relay::internal::{Item, RowKey, filter_matches};
+use postrider_relay::{Extra, ExtraPlace, Frame, Mapper, MappingSettings, Position};
 use tokio_postgres::Row;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -37,7 +37,8 @@ pub(super) fn decoded_changes(admin: &Admin, target: &RelayTarget) -> String {
     )
 }
 
-/// Whether the row of one of the first pending events exists and is marked.
+/// Whether the row of one of the first pending events exists and is marked. A mark that has moved its row to another partition
+/// is a pending insert too, so the filters that exclude it are applied.
 pub(super) async fn has_marked_row(
     admin: &Admin,
     target: &RelayTarget,
@@ -66,8 +67,11 @@ pub(super) async fn has_marked_row(
 
 /// The keys of the table's rows in the unsent part of a backfill and in the slot.
 async fn decoded_keys(admin: &Admin, target: &RelayTarget, key: &TableKey) -> Result<Vec<Box<str>>, Error> {
+    let extra = |column: &str| Extra { column: column.into(), required: false, place: ExtraPlace::Template };
     let mut mapper = Mapper::new(MappingSettings {
         tables: vec![key.columns.relation.clone()],
+        extras: target.filters_on_marks().map(|(column, _)| extra(column)).collect(),
+        only: target.filters_on_marks().map(|(_, text)| text.into()).enumerate().collect(),
         ..MappingSettings::default()
     });
     mapper.set_key_columns(vec![key.columns.clone()]);
@@ -116,14 +120,22 @@ async fn captured_keys(
         // The name of each column is followed by its type.
         let names = row_fields(row.get::<_, &str>("columns").as_bytes(), &mut names).into_iter().step_by(2);
         let text = |bytes: Option<&[u8]>| Some(String::from_utf8_lossy(bytes?).into_owned());
-        let values: BTreeMap<_, _> = names
+        let mut values: BTreeMap<_, _> = names
             .zip(row_fields(row.get("cells"), &mut cells))
-            .filter_map(|(name, cell)| {
-                Some((text(name).filter(|name| key.columns.key.contains(name))?, text(cell)?))
-            })
+            .filter_map(|(name, cell)| Some((text(name)?, text(cell)?)))
             .collect();
-        let row = RowKey { table: key.columns.table.clone(), oid, key: values, hash: None };
-        keys.push(serde_json::json!(row).to_string().into());
+        let is_selected = |column: &str| {
+            let type_id = outbox.find_column(column).map_or(0, |column| column.type_id);
+            let value = values.get(column).map(String::as_str);
+            target
+                .filters_on_marks()
+                .any(|(other, text)| other == column && filter_matches(type_id, value, text))
+        };
+        if target.filters_on_marks().all(|(column, _)| is_selected(column)) {
+            values.retain(|name, _| key.columns.key.contains(name));
+            let row = RowKey { table: key.columns.table.clone(), oid, key: values, ..RowKey::default() };
+            keys.push(serde_json::json!(row).to_string().into());
+        }
     })
     .await?;
     Ok(keys)

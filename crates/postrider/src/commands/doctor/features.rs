@@ -44,6 +44,12 @@ pub(super) async fn check_postgres(
     let marking = config.outbox.marking();
     if marking.is_some() {
         findings.extend(Box::pin(check_marks(admin, target, config, can_deliver)).await);
+        for problem in marking::check_mark_times(admin, target).await.unwrap_or_default() {
+            findings.push(
+                Finding::postgres(Code::LocalTime, Level::Warning, problem.what, problem.why)
+                    .fixes(problem.cure),
+            );
+        }
     }
     for (key, feature) in [
         ("recover.auto", recovers.then_some(Feature::Recovery)),
@@ -92,8 +98,7 @@ async fn check_marks(
             .push((what, format!("the relay keeps trying: {}", error.lines().next().unwrap_or_default())));
     }
     if can_deliver && matches!(marking::keeps_receipts(admin).await, Ok(false)) {
-        let why = "it infers from transaction ids which rows to mark, and leaves those in doubt; run postrider init, and \
-            grant select, insert, update and delete on that table to the relay's role";
+        let why = "it infers from transaction ids which rows to mark, and leaves those in doubt; run postrider init";
         warnings.push(("the relay cannot use the table postrider.receipt".to_owned(), why.to_owned()));
     }
     warnings

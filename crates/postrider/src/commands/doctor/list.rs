@@ -215,8 +215,8 @@ findings! {
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
      cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, the settings \
-     select no new row, rows were [left out or cannot be marked](replacing-a-poller.md#which-rows-are-marked), the relay \
-     cannot keep receipts, deleted rows bypass the archive, or a trigger could not be tried."
+     select no new row, rows were [left out or cannot be marked](replacing-a-poller.md#which-rows-are-marked), a mark \
+     would be sent as an event, the schema has no receipts, deleted rows bypass the archive, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
     "A mapped column has a type that the relay cannot use for it. As an error: every event would be \
@@ -337,7 +337,8 @@ findings! {
     "A due time would be [ignored or misread](scheduling.md#warnings-about-early-events), so events can be sent early."
     "Change the column's type, or set `outbox.due`."
 131 LocalTime "local_event_time" "warning"
-    "The column in `outbox.occurred_at` has [no time zone](existing-tables.md#times-without-a-zone), and its default writes local time."
+    "The column in `outbox.occurred_at` has [no time zone](existing-tables.md#times-without-a-zone), and its default writes local time. \
+     Or a mark writes UTC to such a column, while the application uses local time."
     "The printed `alter table`"
 135 OutdatedMessages "outdated_messages" "warning"
     "Pending events were stored with [another route or message format](scheduling.md#changing-the-configuration)."

@@ -122,7 +122,7 @@ async fn row_selection_findings(admin: &Admin, target: &RelayTarget, config: &Co
     if let Err(Error::Stop(problem)) = row_selection::check_types(admin, target).await {
         return vec![error_finding(Code::ColumnType, problem.what, problem.why)];
     }
-    let doubts = row_selection::doubts(admin, &config.outbox, false).await.into_iter();
+    let doubts = row_selection::doubts(admin, target, &config.outbox, false).await.into_iter();
     doubts.map(|doubt| Finding::postgres(Code::Feature, Level::Warning, doubt.what, doubt.why)).collect()
 }
 

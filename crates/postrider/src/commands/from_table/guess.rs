@@ -1,5 +1,6 @@
 //! Assigns a table's columns to roles by their names, their types and a sample of their values.
 
+use postrider_postgres::internal::marking::Partitioning;
 use postrider_postgres::internal::operator::DeclaredValues;
 use postrider_postgres::{TableColumn, TableName, TableSample, TypeClass};
 use postrider_relay::{Columns, EpochUnit, Role};
@@ -80,7 +81,13 @@ impl Proposal {
         self.decisions.push(decision);
     }
 
-    pub(super) fn guess(&mut self, name: &TableName, table: &TableSample, status: Option<&Status>) {
+    pub(super) fn guess(
+        &mut self,
+        name: &TableName,
+        table: &TableSample,
+        status: Option<&Status>,
+        partitioning: &Partitioning,
+    ) {
         let columns = assign(table);
         self.time_column = columns.occurred_at.map(|column| column.name.clone()).unwrap_or_default();
         let due = due_column(table);
@@ -127,15 +134,33 @@ impl Proposal {
         if !unused.is_empty() {
             self.comment(&format!("Columns that are not published (see outbox.extra): {unused}"));
         }
-        self.guess_marking(table, status);
+        self.guess_marking(table, status, partitioning);
         if columns.headers.is_some_and(|column| column.name != "headers") {
             self.lines.push("\n[message]".to_owned());
             self.set("flat_headers", true, "guess: omit nested headers instead of quarantining the event");
         }
     }
 
+    /// Proposes a mark, unless it would move its row to another partition and no filter could ignore that insert.
+    fn guess_marking(&mut self, table: &TableSample, status: Option<&Status>, partitioning: &Partitioning) {
+        let filled = [TypeClass::Bool, TypeClass::Time].map(|class| published_column(table, class));
+        let mut filled = filled.into_iter().flatten().map(|column| &*column.name);
+        let mut written = filled.clone().chain(status.map(|status| &*status.column));
+        let Some(moving) = written.find(|column| partitioning.depends_on(column)) else {
+            return self.propose_mark(table, status);
+        };
+        let cause = format!("The table is partitioned by {moving}, so a mark would be sent as a new event");
+        if let Some(filter) = filled.find_map(|column| partitioning.filter_for(column)) {
+            self.propose_mark(table, status);
+            self.comment(&format!("{cause} without this filter, which every new row must match:"));
+            self.comment(&format!("only = {}", toml::Value::from(filter)));
+        } else {
+            self.comment(&format!("{cause}. See \"Replacing your own poller\"."));
+        }
+    }
+
     /// The settings are comments, because they make the relay change the table.
-    fn guess_marking(&mut self, table: &TableSample, status: Option<&Status>) {
+    fn propose_mark(&mut self, table: &TableSample, status: Option<&Status>) {
         const HEADING: &str = "To take over from your own poller and keep its cleanup job working:";
         let (time, flag) =
             (published_column(table, TypeClass::Time), published_column(table, TypeClass::Bool));

@@ -3,7 +3,7 @@
 
 use anyhow::bail;
 use postrider_postgres::internal::setup::own_poller;
-use postrider_postgres::internal::{preflight, source};
+use postrider_postgres::internal::{marking, preflight, source};
 use postrider_postgres::{
     Admin, Backfill, BackfillProgress, Error, FatalProblem, Inspection, Reason, RelayTarget,
 };
@@ -35,12 +35,19 @@ pub(super) async fn must_start_over(
         && config.outbox.message_prefix.is_empty()
         && own_poller::is_unused(admin, target, &inspection).await?;
     if inspection.record.is_some() && !starts_over {
+        for doubt in row_selection::doubts_about_marks(admin, target, &config.outbox).await {
+            notice(&doubt.to_string());
+        }
         if publishes
             && inspection.backfill().is_some()
             && own_poller::has_finished_rows(admin, target, &inspection).await?
         {
             if own_poller::would_repeat(admin, target, &inspection).await? {
                 return Err(would_repeat(admin, target, &inspection).await?.into());
+            }
+            // A mark that has moved its row to another partition is counted as a pending event.
+            if target.has_filter_on_mark() {
+                return Ok(false);
             }
             notice(
                 "the rows of some pending events are gone, and the relay will still send those events; if your own poller has \
@@ -49,11 +56,14 @@ pub(super) async fn must_start_over(
         }
         return Ok(false);
     }
-    for doubt in row_selection::doubts(admin, &config.outbox, publishes).await {
+    for doubt in row_selection::doubts(admin, target, &config.outbox, publishes).await {
         if doubt.is_serious {
             bail!("select the rows to send: {doubt}");
         }
         notice(&doubt.to_string());
+    }
+    for warning in marking::check_mark_times(admin, target).await.unwrap_or_default() {
+        notice(&warning.to_string());
     }
     if init.dry_run {
         return Ok(starts_over);

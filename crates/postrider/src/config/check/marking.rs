@@ -72,6 +72,17 @@ mod tests {
     }
 
     #[test]
+    fn only_an_unquoted_equals_sign_looks_like_several_assignments() {
+        let mut outbox = load("published_at=s").expect("load").outbox;
+        for (item, warnings) in
+            [("a=null, b=CURRENT_TIMESTAMP", 1), ("a='x', b='y'", 1), ("a='it''s b=c'", 0), ("a=b", 0)]
+        {
+            outbox.published_also = vec![item.to_owned()];
+            assert_eq!(outbox.joined_marks().count(), warnings, "{item}");
+        }
+    }
+
+    #[test]
     fn contradictory_or_incomplete_settings_are_refused() {
         for (settings, expected) in [
             ("published_at=s published_value=sent", "it needs outbox.published_at"),

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_postgres::RelayTarget;
 use postrider_relay::{Ignored, Snapshot};
 
 /// The first events after a start may all belong to other readers of the table.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(in crate::run) struct FilterWatch {
     first_ignored_at: Option<Instant>,
     /// An event has matched, or the warning has been given.
@@ -15,6 +15,11 @@ pub(in crate::run) struct FilterWatch {
 }
 
 impl FilterWatch {
+    /// A filter on the mark is not watched, because the first inserts after a start can be the relay's own last marks.
+    pub(super) fn new(target: &RelayTarget) -> Self {
+        Self { first_ignored_at: None, is_settled: target.has_filter_on_mark() }
+    }
+
     /// Returns the number of ignored events once, if they are all that the relay has read for a while.
     pub(in crate::run) fn observe(&mut self, now: Instant, snapshot: &Snapshot) -> Option<u64> {
         let counters = &snapshot.counters;

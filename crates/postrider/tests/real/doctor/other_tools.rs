@@ -61,7 +61,11 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
     let mut fix = Vec::new();
     for has_row in [false, true] {
         if has_row {
-            doctor.env.expect_delivery().await?;
+            let emit =
+                "select postrider.emit('order', '1', 'placed', '{}', occurred_at => '2020-01-01')::text";
+            let (id, mut relay) = (doctor.env.text(emit).await?, doctor.env.start_relay().await?);
+            doctor.env.wait_message(&id).await?;
+            relay.expect_drain().await?;
         }
         let mut found = doctor.findings().await?;
         found.retain(|finding| finding["number"] == "PR-057" && finding["level"] == "error");
@@ -69,9 +73,6 @@ async fn an_audit_trigger_is_named_and_its_fix_works() -> Result<()> {
         fix = fixes(&found[0]);
     }
     let env = &doctor.env;
-    env.execute("alter table postrider.outbox disable trigger audit").await?;
-    env.execute("update postrider.outbox set occurred_at = '2020-01-01', aggregate_id = '1'").await?;
-    env.execute("alter table postrider.outbox enable trigger audit").await?;
     let mut relay = env.start_relay().await?;
     relay.wait_log("in the function public.audit()", LIMIT).await?;
     for command in ["prune --older-than 1d --yes", "erase --aggregate order/1 --yes"] {

@@ -1,5 +1,8 @@
 //! Taking over from an application's own poller: marking its rows, and `prune.archive_table`.
 
+mod changed_rows;
+mod failing_marks;
+mod partitions;
 mod pollers;
 mod preparation;
 mod receipts;

@@ -1,13 +1,13 @@
 //! Rows are marked by their keys. The model test combines that with the other features.
 
 use anyhow::{Result, ensure};
-use testenv::eventually;
+use testenv::{Source, eventually};
 
 use super::preparation::{received, use_status, with_rows};
 use super::wait_ids;
 use crate::support::{LIMIT, TestEnv, command, expect};
 
-async fn set_up(env: &TestEnv) -> Result<()> {
+pub(super) async fn set_up(env: &TestEnv) -> Result<()> {
     expect(&env.admin, "init --existing publish", 0).await?;
     env.grant().await
 }
@@ -55,7 +55,8 @@ async fn a_receipt_deletes_no_other_row_with_the_same_id_or_key() -> Result<()> 
     env.set("outbox.delete_published", "true");
     env.set("outbox.only", "live=true");
     set_up(&env).await?;
-    // The first three rows are sent. Each has a namesake that is quarantined or filtered. The last row is only updated.
+    // The first three rows are sent. Each has a namesake that is quarantined or filtered. The last row gets a payload
+    // that is not sent.
     env.execute(
         "grant delete on events to public;
          insert into events values (1), (2), (3), (4); delete from events where id in (2, 3);
@@ -63,9 +64,9 @@ async fn a_receipt_deletes_no_other_row_with_the_same_id_or_key() -> Result<()> 
          update events set payload = '2' where id = 4",
     ).await?;
     let mut relay = env.start_relay().await?;
-    wait_ids(&env, "events", "1 2 3").await?;
+    wait_ids(&env, "events", "1 2 3 4").await?;
     expect(&env.admin, "quarantine discard --all --yes", 0).await?;
-    wait_ids(&env, "events", "3").await?;
+    wait_ids(&env, "events", "3 4").await?;
     wait_ids(&env, "postrider.receipt", "").await?;
     relay.expect_drain().await?;
     assert_eq!(received(&env).await?, "0 1 2 3 4");
@@ -74,7 +75,7 @@ async fn a_receipt_deletes_no_other_row_with_the_same_id_or_key() -> Result<()> 
     let mut relay = env.start_relay().await?;
     relay.wait_log("has unsent rows", LIMIT).await?;
     ensure!(command(&env.admin, "find --id 3").await?.stdout.contains("unknown"));
-    expect(&env.admin, "replay --id 3", 0).await?;
+    expect(&env.admin, "replay --id 3 --id 4", 0).await?;
     wait_ids(&env, "events", "").await?;
     relay.expect_drain().await
 }
@@ -185,4 +186,41 @@ async fn marking_continues_on_the_records_of_earlier_releases() -> Result<()> {
         relay.expect_drain().await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn doctor_names_what_an_unusual_key_or_a_local_time_needs() -> Result<()> {
+    let mut env = with_rows("unusual key", "(0, 2)").await?;
+    env.execute(&format!(
+        r#"create schema extensions; create extension citext schema extensions; alter database {} set timezone = 'JST-9';
+           alter table events add name extensions.citext default 'A', add path jsonb default '{{"a": "b"}}', add sent_at timestamp,
+             drop constraint events_pkey, add primary key (name, path, id)"#,
+        env.name()
+    ))
+    .await?;
+    env.set("outbox.published_at", "sent_at");
+    set_up(&env).await?;
+    let report = command(&env.program, "doctor").await?.stdout;
+    ensure!(report.contains("PR-131") && report.contains("grant usage on schema extensions"), "{report}");
+    let relay = env.start_relay().await?;
+    env.execute("insert into events values (1)").await?;
+    relay.wait_log("grant usage on schema extensions", LIMIT).await?;
+    env.execute("grant usage on schema extensions to postrider_relay").await?;
+    wait_ids(&env, "events where sent_at is not null", "0 1").await
+}
+
+#[tokio::test]
+async fn a_table_that_init_has_added_is_marked_before_the_relay_lists_it() -> Result<()> {
+    let mut env = with_rows("followed marks", "(0, 2)").await?;
+    use_status(&mut env);
+    set_up(&env).await?;
+    let _relay = env.start_relay().await?;
+    env.execute("create table added (like events including all); grant select, update on added to public")
+        .await?;
+    if Source::selected() == Source::Wal {
+        env.execute(&format!("alter publication {} add table added", env.name())).await?;
+    }
+    expect(&env.admin.clone().set("outbox.table", "events,added"), "init", 0).await?;
+    env.execute("insert into added values (1)").await?;
+    wait_ids(&env, "added where status = 2", "1").await
 }

@@ -1,4 +1,5 @@
 -- Returns up to $2 receipts of the relay $1 that are due for another attempt.
 -- Schema: 12 and later
-select ctid::text as place, id::text, row_key::text, created_at < now() - interval '1 day' as is_old from postrider.receipt
+select ctid::text as place, id::text, row_key::text, created_at < now() - interval '1 day' as is_old, error is not null as has_failed
+from postrider.receipt
 where slot = $1 and retry_at > '-infinity' and retry_at <= now() order by retry_at limit $2::integer

@@ -1,0 +1,80 @@
+//! What can become of a receipt, and how one is reported that ends without a mark.
+
+use tracing::warn;
+
+use super::history::History;
+use crate::connect::admin::Admin;
+use crate::error::Error;
+
+/// The result of one attempt to apply a receipt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The row is marked, or belongs to another event.
+    Done,
+    /// No row has the key.
+    Missing,
+    /// The application has given the row a status that is not listed, so there is nothing left to do.
+    MovedOn,
+    /// The receipt can never be applied, and its row is left out.
+    Dropped(DropCause),
+    /// A relay may still need the row.
+    Waiting,
+    /// The relay does not read the table, as during a deployment that renames or removes it.
+    Unlisted,
+    /// The budget of the pass was spent before its turn.
+    Postponed,
+    Failed(String),
+}
+
+impl Outcome {
+    /// Whether the receipt is deleted.
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self, Self::Done | Self::Missing | Self::MovedOn | Self::Dropped(_))
+    }
+
+    pub(super) fn error(&self) -> Option<&str> {
+        if let Self::Failed(error) = self { Some(error) } else { None }
+    }
+}
+
+/// Why a receipt is deleted although its row is not marked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DropCause {
+    ChangedContent,
+    DroppedColumn,
+    UnusableKey,
+    UnlistedTable,
+    TooMany,
+}
+
+impl DropCause {
+    /// Records and logs that rows of `table` are left out. Call it before their receipts are deleted.
+    pub(super) async fn report(self, admin: &Admin, slot: &str, table: &str, rows: u64) -> Result<(), Error> {
+        History::update(admin, slot, |history| {
+            history.has_dropped_receipts = true;
+            if self != Self::ChangedContent {
+                history.note_untracked_deliveries();
+            }
+        })
+        .await?;
+        let what = match self {
+            Self::ChangedContent => {
+                format!("{table} has unsent rows, which were changed after their events were read")
+            }
+            Self::DroppedColumn => {
+                format!("delivered rows stay unmarked, because {table} has lost a column of their content")
+            }
+            Self::UnusableKey => {
+                format!(
+                    "delivered rows stay unmarked, because {table} no longer has their key column or its values"
+                )
+            }
+            Self::UnlistedTable => {
+                format!("delivered rows stay unmarked, because the relay no longer reads {table}")
+            }
+            Self::TooMany => "too many rows wait for their mark, so the oldest will stay unmarked".to_owned(),
+        };
+        warn!(rows, "{what}; they are left out, see \"Rows that were left out\" in the manual");
+        Ok(())
+    }
+}
