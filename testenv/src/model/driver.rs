@@ -324,6 +324,9 @@ impl<'a> Driver<'a> {
                 self.writer.batch_execute(&format!("select postrider.cancel('{}'::text)", ids[0])).await?;
             }
             RowAction::Delete => self.writer.batch_execute(&self.outbox.delete(&ids)).await?,
+            RowAction::Overwrite | RowAction::MoveOn => {
+                self.clusters.connect(ADMIN).await?.batch_execute(&own_table::update(action, &ids)).await?;
+            }
             // A session reports its statistics when it ends, and otherwise only after some seconds.
             RowAction::Update => {
                 self.clusters.connect(ADMIN).await?.batch_execute(&self.outbox.correct(&ids)).await?;
@@ -347,6 +350,7 @@ impl<'a> Driver<'a> {
                     format!("alter table {table} alter event_version type integer using event_version + 0");
                 self.admin.batch_execute(&alter).await?;
             }
+            DatabaseAction::ReplaceKey => self.admin.batch_execute(own_table::REPLACE_KEY).await?,
             DatabaseAction::Prune => unreachable!("the step runs this command, because it has a report"),
             DatabaseAction::Crash => {
                 self.clusters.crash().await?;

@@ -19,7 +19,8 @@ use proptest_state_machine::Sequential;
 use super::pairs::{History, Pairs};
 use super::reference::{Model, Process, Refusal};
 use super::step::{
-    Activity, DatabaseAction, Feature, QueueAction, RelayAction, Scope, Sequence, Setup, Shape, Step, Table,
+    Activity, DatabaseAction, Feature, QueueAction, RelayAction, RowAction, Scope, Sequence, Setup, Shape,
+    Step, Table,
 };
 use crate::source::Source;
 
@@ -186,8 +187,10 @@ fn weight(model: &Model, step: Step, outcomes: &[Model]) -> u32 {
         Step::Relay(RelayAction::Forget | RelayAction::Dismiss, _) => 50,
         Step::During(..)
         | Step::Queue(..)
+        | Step::Row(RowAction::Overwrite | RowAction::MoveOn, _)
         | Step::Database(
             DatabaseAction::FallDue
+            | DatabaseAction::ReplaceKey
             | DatabaseAction::ToggleFilter
             | DatabaseAction::StartMarking
             | DatabaseAction::ToggleFilterAndMark,

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use self::choices::Choices;
+use self::marks::{Key, RowChange};
 use self::refusal::{Accepted, TOO_MANY_OUTCOMES, determined, possible};
 use super::lifecycle::State;
 use super::step::{
@@ -57,6 +58,7 @@ pub(super) struct Event {
     is_live: bool,
     is_filtered: bool,
     pub(super) mark: Mark,
+    change: RowChange,
     /// The relay may have no evidence about the event, so its row may stay unmarked.
     may_stay_unmarked: bool,
     is_due: bool,
@@ -127,6 +129,7 @@ pub(super) struct Model {
     pub(super) events: Events,
     relays: Vec<Relay>,
     pub(super) settings: Settings,
+    key: Key,
     /// The database has been restored into another cluster.
     was_restored: bool,
     /// The outbox has a second table, which receives only unrelated events.
@@ -148,6 +151,7 @@ impl Model {
             setup,
             events: Events::new(),
             relays,
+            key: Key::Original,
             was_restored: false,
             has_second_table: false,
             may_have_changed_rows: false,
@@ -199,10 +203,11 @@ impl Model {
         let mut next = Self { choices, ..self.clone() };
         next.may_have_changed_rows |= matches!(
             step,
-            Step::Row(RowAction::Update, _)
+            Step::Row(RowAction::Update | RowAction::Overwrite | RowAction::MoveOn, _)
                 | Step::Database(
                     DatabaseAction::Vacuum
                         | DatabaseAction::Alter
+                        | DatabaseAction::ReplaceKey
                         | DatabaseAction::Crash
                         | DatabaseAction::Restore
                 )

@@ -156,6 +156,10 @@ words! {
         Cancel = "cancel",
         Update = "update",
         Delete = "delete",
+        /// Replaces the payload, as `on conflict do update` does. This needs a mark.
+        Overwrite = "overwrite",
+        /// Changes the status from `new` to `done` before the relay has written `sent`.
+        MoveOn = "move-on",
     }
 }
 
@@ -167,6 +171,8 @@ words! {
         Vacuum = "vacuum-full",
         /// A change of a column's type, which rewrites the table.
         Alter = "alter-column",
+        /// A migration makes a new column the primary key, and renames that of [`Feature::SerialKey`]. This needs a mark.
+        ReplaceKey = "replace-key",
         Prune = "prune",
         Crash = "crash-postgres",
         /// A dump is restored into another cluster, followed by the steps in the manual.

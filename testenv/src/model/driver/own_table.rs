@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use super::Driver;
 use crate::model::reference::{Mark, Model, Settings};
-use crate::model::step::{Feature, RelayAction, RelayName, Setup};
+use crate::model::step::{Feature, RelayAction, RelayName, RowAction, Setup};
 use crate::relay::Program;
 
 pub(super) fn create(setup: &Setup) -> String {
@@ -29,6 +29,16 @@ pub(super) fn create(setup: &Setup) -> String {
          {}",
         grants(setup)
     )
+}
+
+pub(super) const REPLACE_KEY: &str = "
+    alter table public.events drop constraint events_pkey, add uid uuid default gen_random_uuid() primary key;
+    alter table public.events rename number to former_number";
+
+/// The statement of [`RowAction::Overwrite`] or [`RowAction::MoveOn`].
+pub(super) fn update(action: RowAction, ids: &[String]) -> String {
+    let set = if action == RowAction::MoveOn { "status = 'done'" } else { "body = jsonb_build_array(body)" };
+    format!("update public.events set {set} where event_id in ('{}')", ids.join("', '"))
 }
 
 pub(super) fn grants(setup: &Setup) -> String {
@@ -100,11 +110,19 @@ impl Driver<'_> {
         let rows = self.admin.query(query, &[]).await?;
         ensure!(!rows.iter().any(|row| row.get(2)), "a marked row lacks the time of outbox.published_also");
         let rows: HashMap<&str, bool> = rows.iter().map(|row| (row.get(0), row.get(1))).collect();
+        let receipts = "select coalesce(string_agg(row_key::text, ''), '') from postrider.receipt";
+        let receipts: String = self.admin.query_one(receipts, &[]).await?.get(0);
+        let is_caught_up = model.relay(RelayName::First).is_caught_up();
         Ok(model.events.iter().find_map(|(id, event)| {
             let problem = match (rows.get(self.ids.get(id)?.as_str()), event.mark) {
                 (None, _) if event.has_row => "is deleted, although it must stay",
-                (Some(true), Mark::Forbidden) => "is marked, although it was neither delivered nor given up",
+                (Some(true), Mark::Forbidden) => {
+                    "is marked, although its content was neither delivered nor given up"
+                }
                 (Some(false), Mark::Required) => "is not marked, although it was delivered or given up",
+                _ if is_caught_up && event.must_stay() && receipts.contains(self.ids.get(id)?) => {
+                    "keeps a receipt that cannot be applied"
+                }
                 _ => return None,
             };
             Some(format!("the row of {id} {problem}"))

@@ -1,7 +1,7 @@
 //! What the application's statements do to the events.
 
 use super::refusal::{Accepted, Refusal, possible};
-use super::{Event, EventId, Mark, Model};
+use super::{Event, EventId, Mark, Model, RowChange};
 use crate::model::lifecycle::{Command, State};
 use crate::model::step::{Aggregate, Label, MANY, Route, RowAction, Shape};
 
@@ -27,6 +27,7 @@ impl Model {
             is_live: shape != Shape::Filtered,
             is_filtered: shape == Shape::Filtered && self.settings.filters,
             mark: Mark::Forbidden,
+            change: RowChange::None,
             may_stay_unmarked: false,
             is_due: false,
             due_after: None,
@@ -42,6 +43,7 @@ impl Model {
     pub(super) fn change_rows(&mut self, action: RowAction, label: Label) -> Accepted {
         let has_row = self.events.get(&EventId(label, 0)).ok_or(Refusal::Impossible)?.has_row;
         possible(has_row || action == RowAction::Cancel)?;
+        self.note_row_change(action, label)?;
         self.touched.insert(label);
         if action == RowAction::Cancel {
             self.cancel(EventId(label, 0));
@@ -52,7 +54,7 @@ impl Model {
                     (event.is_malformed, event.is_filtered, event.is_live) = (false, false, true);
                 }
                 RowAction::Delete => event.has_row = false,
-                RowAction::Cancel => {}
+                RowAction::Cancel | RowAction::Overwrite | RowAction::MoveOn => {}
             }
         }
         Ok(())

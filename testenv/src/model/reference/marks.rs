@@ -6,7 +6,9 @@ use super::refusal::{Accepted, determined, possible};
 use super::relay::Destination;
 use super::{Event, Item, Model, Process, Relay};
 use crate::model::lifecycle::State;
-use crate::model::step::{DatabaseAction, Feature, RelayAction, RelayName, Selector, Setup, Shape, Step};
+use crate::model::step::{
+    DatabaseAction, Feature, Label, RelayAction, RelayName, Request, RowAction, Selector, Setup, Shape, Step,
+};
 use crate::source::Source;
 
 /// Whether a row has its mark. The value only ever rises.
@@ -16,6 +18,31 @@ pub(in crate::model) enum Mark {
     /// The event may be finished, but the relay need not know that yet, or may have to wait for another event or relay.
     Allowed,
     Required,
+}
+
+/// What the application has done to a row before it was marked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowChange {
+    None,
+    /// It has content that the first relay has not read.
+    Unread,
+    /// It has new content, but the relay may have read that or marked the row earlier.
+    MayBeRead,
+    MovedOn,
+}
+
+/// The table's primary key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Key {
+    Original,
+    Replaced,
+}
+
+impl Event {
+    /// Whether the row must stay as it is, whatever becomes of its event.
+    pub(in crate::model) fn must_stay(&self) -> bool {
+        matches!(self.change, RowChange::Unread | RowChange::MovedOn)
+    }
 }
 
 /// The settings that steps change.
@@ -66,6 +93,45 @@ impl Model {
         Ok(())
     }
 
+    /// Records what `action` is about to mean for the marks of its rows.
+    pub(super) fn note_row_change(&mut self, action: RowAction, label: Label) -> Accepted {
+        if self.setup.mark().is_none() {
+            return possible(!matches!(action, RowAction::Overwrite | RowAction::MoveOn));
+        }
+        let has_receipts = self.settings.mark.is_some() && !self.setup.has(Feature::NoKey);
+        for event in self.events.values_mut().filter(|event| event.id.0 == label) {
+            let is_unmarked = event.mark == Mark::Forbidden;
+            let is_update = action == RowAction::Update;
+            let has_new_content = action == RowAction::Overwrite || is_update && event.is_malformed;
+            if action == RowAction::MoveOn {
+                possible(self.settings.mark == Some(Feature::MarkStatus) && is_unmarked && label > 0)?;
+                event.change = RowChange::MovedOn;
+            } else if has_new_content && event.mark != Mark::Required && !event.must_stay() {
+                event.change =
+                    if has_receipts && is_unmarked { RowChange::Unread } else { RowChange::MayBeRead };
+            }
+            // The filter's column is content if the filter was set when marking began.
+            let may_differ = is_update && !event.is_live && self.setup.has(Feature::LateMarks);
+            event.may_stay_unmarked |= may_differ || event.change != RowChange::None;
+        }
+        Ok(())
+    }
+
+    pub(super) fn replace_key(&mut self) -> Accepted {
+        possible(
+            self.setup.mark().is_some() && !self.setup.has(Feature::NoKey) && self.key == Key::Original,
+        )?;
+        self.key = Key::Replaced;
+        // The receipt of a row that the relay has not read has only the key, whose column is renamed.
+        for item in &self.relays[0].items {
+            let event = self.events.get_mut(&item.event).expect("an item has an event");
+            let may_be_unread = item.state != State::Delivered || self.setup.has(Feature::LateMarks);
+            event.may_stay_unmarked |=
+                self.setup.has(Feature::SerialKey) && event.mark == Mark::Allowed && may_be_unread;
+        }
+        Ok(())
+    }
+
     /// Refuses the steps that need an event time or a key which the table lacks, or whose result depends on the moment of a mark.
     pub(super) fn check_marks(&self, step: Step) -> Accepted {
         let has_time = !self.setup.has(Feature::NoTime);
@@ -98,6 +164,12 @@ impl Model {
             let may_be_marked =
                 name == RelayName::First && self.settings.mark.is_some() && event.mark != Mark::Forbidden;
             determined(!may_be_marked, "recovering a row that may be marked")?;
+            determined(event.change != RowChange::MovedOn, "recovering a row whose status has moved on")?;
+            determined(
+                self.setup.source == Source::Wal
+                    || event.change == RowChange::None && self.key == Key::Original,
+                "recovering a changed row with polling",
+            )?;
             determined(!event.is_filtered, "recovering a row that a later filter excludes")?;
             determined(
                 self.setup.source == Source::Wal || !self.setup.has(Feature::NoKey),
@@ -126,7 +198,14 @@ impl Model {
         // These steps may send or give up a row that was left out, because an update can have moved it into their range.
         let covers_range = matches!(action, Some(Advance | AutoRecover | Dismiss | Forget | Recover));
         let can_mark = self.settings.mark.is_some() && self.relays.iter().all(Relay::is_caught_up);
-        let is_in_doubt = self.setup.has(Feature::NoKey) && self.setup.has(Feature::OldRow);
+        let reads_rows = covers_range
+            || matches!(
+                step,
+                Step::Replay(_, RelayName::First, _) | Step::Request(Request::Remap, RelayName::First, _)
+            );
+        let has_changed_row = self.events.values().any(|event| event.change == RowChange::MayBeRead);
+        let is_in_doubt =
+            self.setup.has(Feature::NoKey) && (self.setup.has(Feature::OldRow) || has_changed_row);
         let items = self.relays.iter().flat_map(|relay| &relay.items);
         let needed: BTreeSet<_> = items
             .filter(|item| !item.is_replay && item.state.is_undelivered())
@@ -134,6 +213,12 @@ impl Model {
             .collect();
         for item in self.relays[0].items.iter().filter(|item| item.destination == Destination::Configured) {
             let event = self.events.get_mut(&item.event).expect("an item has an event");
+            if reads_rows && event.change == RowChange::Unread {
+                event.change = RowChange::MayBeRead;
+            }
+            if event.must_stay() {
+                continue;
+            }
             let is_left_out = matches!(item.state, State::Skipped | State::Filtered) && !event.is_filtered;
             let is_given_up =
                 item.state == State::Skipped && event.id.0 > 0 && event.shape != Shape::Filtered;
@@ -163,12 +248,14 @@ impl Model {
     /// The further states that `find` may print because of marks and changed filters.
     pub(super) fn found_by_marks(&self, item: &Item) -> Vec<&'static str> {
         let (event, mut states) = (&self.events[&item.event], Vec::new());
-        if self.settings.mark.is_some() && event.mark != Mark::Forbidden && !item.state.is_stored() {
+        let may_have_had_receipt = event.mark != Mark::Forbidden || event.must_stay();
+        if self.settings.mark.is_some() && may_have_had_receipt && !item.state.is_stored() {
             // A replay or an earlier delivery has marked the row.
             let has_only_row =
                 matches!(item.state, State::Unread | State::Outstanding | State::Skipped | State::Filtered);
             states.extend(has_only_row.then_some("delivered"));
-            states.extend(event.may_stay_unmarked.then_some("unknown"));
+            let may_have_former_key = self.key == Key::Replaced && event.mark == Mark::Allowed;
+            states.extend((event.may_stay_unmarked || may_have_former_key).then_some("unknown"));
         }
         states.extend((event.is_filtered && !item.state.is_stored()).then_some("filtered"));
         states

@@ -21,6 +21,7 @@ impl Model {
             }
             DatabaseAction::Prune => return self.prune(),
             DatabaseAction::Vacuum | DatabaseAction::Alter => {}
+            DatabaseAction::ReplaceKey => self.replace_key()?,
             DatabaseAction::Crash => {
                 for relay in &mut self.relays {
                     if relay.process == Process::Running {
