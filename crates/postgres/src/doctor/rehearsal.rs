@@ -325,7 +325,7 @@ pub async fn check_feature(admin: &Admin, target: &RelayTarget, feature: Feature
             }
         }
         Feature::Marking(_) => {
-            needs.table(&TableName::ours("receipt"), &["select", "insert", "update", "delete"])
+            needs.table(&TableName::ours("receipt"), &["select", "insert", "update", "delete"]);
         }
         Feature::Canary => needs.function(admin, "pg_catalog.pg_logical_emit_message").await?,
     }

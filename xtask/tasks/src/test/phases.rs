@@ -59,9 +59,9 @@ impl Phases {
 /// What this process has done before it became the runner: Cargo and then xtask replace themselves with the next program.
 /// Both wait for all of their children.
 fn preparation() -> Option<Phase> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    let line = fs::read_to_string("/proc/self/stat").ok()?;
     // The command name is field 2, and may contain spaces.
-    let (_, fields) = stat.rsplit_once(')')?;
+    let (_, fields) = line.rsplit_once(')')?;
     let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
     let (children_user, children_system, start) = (field(16)?, field(17)?, field(22)?);
     let uptime: u64 = fs::read_to_string("/proc/uptime").ok()?.split('.').next()?.parse().ok()?;

@@ -391,8 +391,8 @@ impl EventSource for Replication {
     }
 
     fn connection(&self) -> Option<&Admin> {
-        let State::Streaming(streaming) = &self.state else { return self.admin.as_ref() };
-        Some(&streaming.acks.admin)
+        let State::Reading(reading) = &self.state else { return self.admin.as_ref() };
+        Some(&reading.acks.admin)
     }
 
     fn stand_by(&mut self, pause: Duration) -> NoSession {
