@@ -20,8 +20,9 @@ const IS_SHARED: &str = "select from postrider.relay r
 /// What a row is to a receipt with its key. If several rows have that key, the greatest value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
+    /// There is no row, or one with other content that is finished, filtered or tracked for another event.
     Missing,
-    /// It is marked, filtered, or the row of another event that the relay tracks.
+    /// It is marked or filtered.
     NothingToDo,
     MovedOn,
     Changed,
@@ -155,15 +156,16 @@ async fn with_schema_grants(table: &Table<'_>, key: &TableKey, mut error: Error)
 impl Verdict {
     fn of(table: &Table<'_>, receipt: &RowKey, row: &Row) -> Self {
         let has = |name: &str| row.get::<_, bool>(name);
-        // The filter has accepted the content that the relay has read, and only that.
-        let was_read = receipt.hash.is_some() && !has("is_changed");
-        let is_selected = was_read || table.is_selected(row);
-        if has("is_marked") || has("is_tracked") || !is_selected {
+        if has("is_changed") {
+            let is_unsent = has("is_unmarked") && !has("is_tracked") && table.is_selected(row);
+            return if is_unsent { Self::Changed } else { Self::Missing };
+        }
+        // The filter has accepted the content that the relay has read.
+        let is_selected = receipt.hash.is_some() || table.is_selected(row);
+        if has("is_marked") || !is_selected {
             Self::NothingToDo
         } else if !has("is_unmarked") {
             Self::MovedOn
-        } else if has("is_changed") {
-            Self::Changed
         } else if has("is_ready") {
             Self::Ready
         } else {

@@ -9,9 +9,9 @@ use crate::error::Error;
 /// The result of one attempt to apply a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The row is marked, or belongs to another event.
+    /// The row is marked, or needs no mark.
     Done,
-    /// No row has the key.
+    /// No row has the key, or only that of another event.
     Missing,
     /// The application has given the row a status that is not listed, so there is nothing left to do.
     MovedOn,

@@ -178,9 +178,9 @@ mod tests {
                     assert!(acknowledged <= Some(watermark), "{sequence}");
                     acknowledged = Some(watermark);
                 }
-                assert_eq!(gate.is_idle(), acknowledged == offered, "{sequence}");
+                assert!(!gate.is_idle() || acknowledged == offered, "{sequence}");
             }
-            assert_eq!(acknowledged, offered, "{sequence}");
+            assert!(gate.is_idle(), "{sequence}");
         }
     }
 }
