@@ -17,6 +17,7 @@ use crate::connect::replication::ReplicationConnection;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
 use crate::error::{Error, FatalProblem, Reason};
+use crate::marking::keeps_receipts;
 use crate::preflight::cloud;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
@@ -173,6 +174,10 @@ pub async fn check_takeover(admin: &Admin, target: &RelayTarget) -> Result<Room,
         facts.check_privileges().into_iter().find(|found| found.severity == Severity::Error)
     {
         return Err(FatalProblem::new(Reason::Rights, finding.what, finding.why).fixes(finding.cure).into());
+    }
+    if target.marking().is_some() {
+        // A relay that cannot write its receipts acknowledges nothing.
+        keeps_receipts(admin).await?;
     }
     let (server, role) = (&admin.0.server, quoted(&facts.role));
     if preflight::source(admin, target.slot()).await? == Source::Polling {

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::preparation::{use_status, with_rows};
 use super::receipts::set_up;
 use super::wait_ids;
-use crate::support::{LIMIT, expect};
+use crate::support::{LIMIT, RelayProcess, expect};
 
 #[tokio::test]
 async fn healthy_rows_among_a_thousand_failing_ones_are_marked_with_few_failed_statements() -> Result<()> {
@@ -61,4 +61,21 @@ async fn a_missing_grant_on_the_receipts_is_reported_and_loses_none() -> Result<
     wait_ids(&env, "events where status = 2", "1 3").await?;
     relay.expect_drain().await?;
     wait_ids(&env, "events where status = 0", "2").await
+}
+
+#[tokio::test]
+async fn a_standby_is_not_ready_without_the_grant_on_the_receipts() -> Result<()> {
+    let mut env = with_rows("standby receipts", "(0, 2)").await?;
+    use_status(&mut env);
+    set_up(&env).await?;
+    let _active = env.start_relay().await?;
+    env.execute("revoke insert on postrider.receipt from postrider_relay").await?;
+    let mut standby = RelayProcess::start(&env.program)?;
+    let grant = "grant select, insert, update, delete on postrider.receipt to postrider_relay";
+    standby.wait_log("this standby could not take over", LIMIT).await?;
+    standby.wait_log(grant, LIMIT).await?;
+    standby.wait_reason("postgres", LIMIT).await?;
+    assert_eq!(standby.get("/readyz?standby=ok").await?.status, 503);
+    env.execute(grant).await?;
+    standby.wait_reason("standby", LIMIT).await
 }
