@@ -11,7 +11,7 @@ use super::history::History;
 use super::inference::Inference;
 use super::outcome::Outcome;
 use super::progress::RelayProgress;
-use super::queue::{Batch, Cursor};
+use super::queue::{Batch, Cursor, Retry};
 use super::receipts::{BATCH, Unmarked, keeps_receipts};
 use super::table::Table;
 use super::{WHAT, by_key, catch_up, receipts, selection, stored_events};
@@ -181,7 +181,7 @@ impl Marker {
         Ok(())
     }
 
-    /// Alternates between new and postponed receipts. The latter get another batch only if the previous one was of use.
+    /// Alternates between new, waiting and failed receipts. The last two get another batch only if the previous one was of use.
     async fn consume_receipts(
         &mut self,
         admin: &Admin,
@@ -192,24 +192,30 @@ impl Marker {
         let (mut for_new, mut for_waiting) = (Budget::for_first_attempts(), Budget::for_first_attempts());
         let mut for_failed = Budget::for_retries();
         let (started, mut has_progressed) = (Instant::now(), false);
-        let (mut has_new, mut has_due) = (true, true);
+        let (mut has_new, mut has_waiting, mut has_failed) = (true, true, true);
         self.cursor.rewind(admin, slot).await?;
-        while (has_new || has_due) && started.elapsed() < PASS_TIME {
+        while (has_new || has_waiting || has_failed) && started.elapsed() < PASS_TIME {
             if has_new {
                 let new = self.cursor.read(admin, slot, acknowledged).await?;
                 has_progressed |= self.consume(admin, slot, tables, &new, &mut for_new).await?;
                 self.cursor.advance(&new, acknowledged);
                 has_new = new.keys.len() == BATCH && for_new.allows_statement();
             }
-            if has_due {
-                let (waiting, failed) = Batch::due(admin, slot).await?;
-                let mut was_of_use = self.consume(admin, slot, tables, &waiting, &mut for_waiting).await?;
-                was_of_use |= self.consume(admin, slot, tables, &failed, &mut for_failed).await?;
+            if has_waiting {
+                let waiting = Batch::due(admin, slot, Retry::Waiting).await?;
+                let was_of_use = self.consume(admin, slot, tables, &waiting, &mut for_waiting).await?;
                 has_progressed |= was_of_use;
-                has_due = was_of_use && waiting.keys.len() + failed.keys.len() == BATCH;
+                has_waiting = was_of_use && waiting.keys.len() == BATCH;
+            }
+            if has_failed {
+                let failed = Batch::due(admin, slot, Retry::Failed).await?;
+                let was_of_use = self.consume(admin, slot, tables, &failed, &mut for_failed).await?;
+                has_progressed |= was_of_use;
+                has_failed = was_of_use && failed.keys.len() == BATCH;
             }
         }
-        Ok(Pass { unmarked: self.count(admin, slot).await?, has_progressed, has_more: has_new || has_due })
+        let has_more = has_new || has_waiting || has_failed;
+        Ok(Pass { unmarked: self.count(admin, slot).await?, has_progressed, has_more })
     }
 
     /// Applies and settles the receipts. Returns whether any of them is finished.

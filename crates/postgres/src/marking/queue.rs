@@ -73,6 +73,14 @@ fn commit_lsn(row: &Row) -> Option<Lsn> {
     row.get::<_, Option<PgLsn>>("commit_lsn").map(|lsn| Lsn(lsn.into()))
 }
 
+/// Why a receipt needs another attempt. Each class is read separately, so that healthy rows do not queue behind failing ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retry {
+    /// It had to wait, or has not had its turn.
+    Waiting,
+    Failed,
+}
+
 /// Up to [`BATCH`] receipts.
 pub(super) struct Batch {
     rows: Vec<Row>,
@@ -85,13 +93,11 @@ impl Batch {
         Self { keys: rows.iter().map(|row| serde_json::from_str(row.get("row_key")).ok()).collect(), rows }
     }
 
-    /// Reads receipts that are due for another attempt. Returns those that only had to wait, and those that have failed.
-    pub(super) async fn due(admin: &Admin, slot: &str) -> Result<(Self, Self), Error> {
-        let rows =
-            retry_while_locked(admin, READ, include_str!("queue/due.sql"), &[slot, &BATCH.to_string()])
-                .await?;
-        let (failed, waiting) = rows.into_iter().partition(|row| row.get("has_failed"));
-        Ok((Self::new(waiting), Self::new(failed)))
+    /// Reads receipts of one class that are due for another attempt. This may have to skip all due ones of the other class.
+    pub(super) async fn due(admin: &Admin, slot: &str, class: Retry) -> Result<Self, Error> {
+        let has_failed = (class == Retry::Failed).to_string();
+        let parameters = [slot, &BATCH.to_string(), &has_failed];
+        retry_while_locked(admin, READ, include_str!("queue/due.sql"), &parameters).await.map(Self::new)
     }
 
     /// Deletes or postpones each receipt according to its element of `outcomes`, and reports those that are dropped.

@@ -39,6 +39,30 @@ async fn healthy_rows_among_a_thousand_failing_ones_are_marked_with_few_failed_s
 }
 
 #[tokio::test]
+async fn a_waiting_receipt_does_not_queue_behind_failed_ones() -> Result<()> {
+    let mut env = with_rows("failed backlog", "(1, 0)").await?;
+    use_status(&mut env);
+    // The receipt of a row that is given up begins as a waiting one.
+    expect(&env.admin, "init --existing skip", 0).await?;
+    env.grant().await?;
+    // The trigger keeps a full batch of failed receipts ahead of it, as a large backlog would.
+    env.execute(
+        "insert into postrider.receipt (slot, retry_at, error, row_key)
+         select slot, now() - interval '1 hour', 'refused',
+           jsonb_build_object('table', 'other', 'oid', 0, 'key', jsonb_build_object('id', n::text), 'hash', '0')
+         from postrider.relay, generate_series(1, 1000) n;
+         create function keep() returns trigger language plpgsql as 'begin return null; end';
+         create trigger keep before update on postrider.receipt
+           for each row when (old.error = 'refused') execute function keep()",
+    )
+    .await?;
+    let _relay = env.start_relay().await?;
+    wait_ids(&env, "events where status = 2", "1").await?;
+    assert_eq!(env.text("select count(error)::text from postrider.receipt").await?, "1000");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_missing_grant_on_the_receipts_is_reported_and_loses_none() -> Result<()> {
     let mut env = with_rows("receipt grant", "(1, 0)").await?;
     env.execute("alter table events add due timestamptz; update events set due = 'infinity'").await?;
