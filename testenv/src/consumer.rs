@@ -205,7 +205,7 @@ impl Record {
 
     fn write(&self, delivery: Delivery) {
         let mut arrived = self.lock();
-        if delivery.mark().is_none() && !arrived.message_ids.contains(delivery.message_id()) {
+        if delivery.fault_marker().is_none() && !arrived.message_ids.contains(delivery.message_id()) {
             arrived.message_ids.insert(delivery.message_id().to_owned());
         }
         arrived.deliveries.push(delivery);

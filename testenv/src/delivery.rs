@@ -7,8 +7,8 @@ use std::time::{Instant, SystemTime};
 use amqprs::{BasicProperties, FieldTable, FieldValue};
 use tokio_postgres::types::PgLsn;
 
-/// The header that identifies a fault marker; see [`crate::consumer::Queue::mark`].
-pub(crate) const MARK: &str = "testenv_persisted";
+/// The header that identifies a fault marker; see [`crate::consumer::Queue::add_fault_marker`].
+pub(crate) const FAULT_MARKER: &str = "testenv_persisted";
 
 /// One message as it arrived.
 #[derive(Clone, Debug, PartialEq)]
@@ -123,8 +123,8 @@ impl Delivery {
     }
 
     /// The recorded slot position, if this message is a fault marker.
-    pub fn mark(&self) -> Option<PgLsn> {
-        self.text(MARK)?.parse().ok()
+    pub fn fault_marker(&self) -> Option<PgLsn> {
+        self.text(FAULT_MARKER)?.parse().ok()
     }
 }
 

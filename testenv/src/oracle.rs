@@ -42,7 +42,7 @@ pub struct Fault {
 /// Checks `deliveries`, in arrival order, for lost, uncommitted, reordered, duplicated and altered events.
 ///
 /// Duplicates are allowed only after an entry of `faults` or a fault marker
-/// ([`crate::consumer::Queue::mark`]). Quarantined, spilled and scheduled events are sent independently of the
+/// ([`crate::consumer::Queue::add_fault_marker`]). Quarantined, spilled and scheduled events are sent independently of the
 /// slot, so they may be duplicated after any fault. Broker redeliveries after the consumer reconnected are
 /// ignored.
 pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdict {
@@ -53,7 +53,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
     let mut positions = position::Positions::new(truth.polled);
     for (index, delivery) in deliveries.iter().enumerate() {
         floor.advance(index);
-        if let Some(persisted) = delivery.mark() {
+        if let Some(persisted) = delivery.fault_marker() {
             floor.persisted = Some(persisted);
             continue;
         }

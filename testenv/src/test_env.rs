@@ -113,9 +113,9 @@ impl TestEnv {
         Slot::read(&sql, self.name()).await?.context("find the relay's slot")
     }
 
-    /// Adds a fault marker with the current slot position; see [`Queue::mark`].
-    pub async fn mark(&self) -> Result<()> {
-        self.queue.mark(self.slot().await?.confirmed_flush_lsn).await
+    /// Adds a fault marker with the current slot position; see [`Queue::add_fault_marker`].
+    pub async fn add_fault_marker(&self) -> Result<()> {
+        self.queue.add_fault_marker(self.slot().await?.confirmed_flush_lsn).await
     }
 
     /// Checks that every committed event arrives within `limit` and that the oracle finds no violation.

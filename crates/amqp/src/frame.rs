@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use crate::properties::{Cursor, InvalidString, mark, short_strings};
+use crate::properties::{Cursor, InvalidString, annotate, short_strings};
 use crate::version::{self, VersionSlot};
 
 const METHOD: u8 = 1;
@@ -110,11 +110,11 @@ impl FrameFilter {
             return;
         }
         let size_max = self.frame_max - HEAD - END;
-        if let Some(marked) = mark(&self.partial[payload], &invalid, size_max) {
+        if let Some(annotated) = annotate(&self.partial[payload], &invalid, size_max) {
             self.partial.truncate(3);
-            let length = u32::try_from(marked.len()).unwrap_or(u32::MAX);
+            let length = u32::try_from(annotated.len()).unwrap_or(u32::MAX);
             self.partial.extend_from_slice(&length.to_be_bytes());
-            self.partial.extend_from_slice(&marked);
+            self.partial.extend_from_slice(&annotated);
             self.partial.push(0xCE);
         }
     }
@@ -236,7 +236,7 @@ mod tests {
         [short(name), vec![b'S'], long(text)].concat()
     }
 
-    fn marked(text: &str) -> Vec<u8> {
+    fn annotation(text: &str) -> Vec<u8> {
         entry(NOT_UTF8.as_bytes(), text.as_bytes())
     }
 
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn invalid_strings_are_listed_in_a_header() {
-        let expected = [long(&marked("message_id 452dff")), short(b"E-?")].concat();
+        let expected = [long(&annotation("message_id 452dff")), short(b"E-?")].concat();
         check(
             &[deliver(b"key"), header(MESSAGE_ID, &short(b"E-\xff")), body(b"\xff")],
             &[deliver(b"key"), header(HEADERS | MESSAGE_ID, &expected), body(b"\xff")],
@@ -264,7 +264,8 @@ mod tests {
     fn other_properties_are_preserved() {
         let table = [entry(b"n\xe9", b"\xff"), entry(b"name", b"1")].concat();
         let given = [long(&table), short(b"E-1"), short(b"\xc3")].concat();
-        let table = [entry(b"n?", b"\xff"), entry(b"name", b"1"), marked("header 6ee9, type c3")].concat();
+        let table =
+            [entry(b"n?", b"\xff"), entry(b"name", b"1"), annotation("header 6ee9, type c3")].concat();
         let expected = [long(&table), short(b"E-1"), short(b"?")].concat();
         let flags = HEADERS | MESSAGE_ID | TYPE;
         check(&[header(flags, &given)], &[header(flags, &expected)]);
@@ -273,7 +274,7 @@ mod tests {
     #[test]
     fn an_invalid_routing_key_marks_only_its_own_message() {
         let plain = header(MESSAGE_ID, &short(b"E-1"));
-        let annotated = [long(&marked("routing_key 6bff")), short(b"E-1")].concat();
+        let annotated = [long(&annotation("routing_key 6bff")), short(b"E-1")].concat();
         let annotated = header(HEADERS | MESSAGE_ID, &annotated);
         check(
             &[deliver(b"k\xff"), plain.clone(), deliver(b"key"), plain.clone()],
@@ -289,7 +290,7 @@ mod tests {
         assert!(out.len() > given.len());
         let out = passed(4096, &[given], 1000);
         let text = "message_id 452dff; left out for want of room: its headers";
-        let expected = header(HEADERS | MESSAGE_ID, &[long(&marked(text)), short(b"E-?")].concat());
+        let expected = header(HEADERS | MESSAGE_ID, &[long(&annotation(text)), short(b"E-?")].concat());
         assert!(out == expected, "{} bytes", out.len());
     }
 

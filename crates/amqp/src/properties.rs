@@ -60,7 +60,7 @@ pub(crate) fn short_strings(payload: &[u8]) -> Option<Vec<(&'static str, Range<u
 
 /// Returns the payload with the [`NOT_UTF8`] header added. If the result would exceed `size_max` bytes, that
 /// header replaces the message's other headers.
-pub(crate) fn mark(payload: &[u8], invalid: &[InvalidString], size_max: usize) -> Option<Vec<u8>> {
+pub(crate) fn annotate(payload: &[u8], invalid: &[InvalidString], size_max: usize) -> Option<Vec<u8>> {
     let fields: Vec<_> =
         invalid.iter().map(|field| format!("{} {}", field.name, hex::encode(&field.bytes))).collect();
     let mut text = fields.join(", ");
@@ -78,10 +78,10 @@ pub(crate) fn mark(payload: &[u8], invalid: &[InvalidString], size_max: usize) -
         entry(&(text + why))
     };
     let length = u32::try_from(headers.len()).ok()?.to_be_bytes();
-    let mut marked = [before, &length, &headers, after].concat();
+    let mut annotated = [before, &length, &headers, after].concat();
     let flags = u16::from_be_bytes([payload[FLAGS], payload[FLAGS + 1]]) | HEADERS;
-    marked[FLAGS..FLAGS + 2].copy_from_slice(&flags.to_be_bytes());
-    Some(marked)
+    annotated[FLAGS..FLAGS + 2].copy_from_slice(&flags.to_be_bytes());
+    Some(annotated)
 }
 
 /// Encodes the [`NOT_UTF8`] table entry.

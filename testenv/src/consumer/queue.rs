@@ -12,7 +12,7 @@ use tokio_postgres::types::PgLsn;
 
 use super::broker::Broker;
 use super::publish::{self, Message};
-use crate::delivery::{Delivery, MARK, Properties, Value};
+use crate::delivery::{Delivery, FAULT_MARKER, Properties, Value};
 use crate::wait::{LIMIT, eventually};
 
 /// The type of a durable queue.
@@ -131,13 +131,13 @@ impl Queue {
     ///
     /// Read the slot, add the marker, and then inject the fault. After a crash, wait until the slot is
     /// inactive before reading it.
-    pub async fn mark(&self, persisted: PgLsn) -> Result<()> {
+    pub async fn add_fault_marker(&self, persisted: PgLsn) -> Result<()> {
         let message = Message {
             properties: Properties { delivery_mode: Some(2), ..Properties::default() },
-            headers: vec![(MARK.to_owned(), Value::Text(persisted.to_string()))],
+            headers: vec![(FAULT_MARKER.to_owned(), Value::Text(persisted.to_string()))],
             body: Vec::new(),
         };
-        publish::publish(&self.url, "", &self.name, vec![message]).await.context("mark the queue")
+        publish::publish(&self.url, "", &self.name, vec![message]).await.context("add a fault marker")
     }
 
     /// The number of ready messages.

@@ -74,7 +74,7 @@ fn position(delivery: &mut Delivery, position: &str) {
     delivery.headers.insert("postrider_position".to_owned(), Value::Text(position.to_owned()));
 }
 
-fn mark(xid: u64) -> Delivery {
+fn fault_marker(xid: u64) -> Delivery {
     let lsn = PgLsn::from(xid * 100).to_string();
     let headers = BTreeMap::from([("testenv_persisted".to_owned(), Value::Text(lsn))]);
     Delivery { properties: Properties::default(), headers, body: Vec::new(), ..delivery("a1") }
@@ -144,9 +144,14 @@ fn a_copy_before_any_fault_is_found() {
 
 #[test]
 fn a_duplicate_of_an_acknowledged_event_is_found() {
-    let again = |marked: u64, copies: &[&str]| {
-        [deliveries(&["a1", "a2", "a3"]), vec![mark(marked)], deliveries(copies), deliveries(&["a4", "b1"])]
-            .concat()
+    let again = |position: u64, copies: &[&str]| {
+        [
+            deliveries(&["a1", "a2", "a3"]),
+            vec![fault_marker(position)],
+            deliveries(copies),
+            deliveries(&["a4", "b1"]),
+        ]
+        .concat()
     };
     // With the slot at transaction 71, transaction 70 is acknowledged and 71 is not.
     check(&again(71, &["a3"]), &[], "");
@@ -167,7 +172,8 @@ fn the_last_fault_counts_and_needs_no_mark() {
 
 #[test]
 fn a_copy_does_not_excuse_the_order_of_first_deliveries() {
-    let arrived = [vec![delivery("a1"), mark(70)], deliveries(&["a1", "a3", "a2", "a4", "b1"])].concat();
+    let arrived =
+        [vec![delivery("a1"), fault_marker(70)], deliveries(&["a1", "a3", "a2", "a4", "b1"])].concat();
     check(&arrived, &[], "O:a2");
 }
 
@@ -227,7 +233,7 @@ fn a_null_payload_is_an_empty_body_with_a_header() {
 fn a_copy_that_differs_from_the_first_is_found() {
     let mut copy = delivery("a1");
     position(&mut copy, "0/2000/0");
-    let arrived = [deliveries(&ALL), vec![mark(70), copy]].concat();
+    let arrived = [deliveries(&ALL), vec![fault_marker(70), copy]].concat();
     let verdict = judge(&truth(), &arrived, &[]);
     let words: Vec<_> = verdict.altered.iter().map(|violation| violation.what.as_str()).collect();
     assert!(words.iter().any(|what| what.contains("a duplicate has a different position")), "{verdict}");
@@ -324,10 +330,10 @@ fn an_uncommitted_quarantine_row_is_found() {
 
 #[test]
 fn quarantined_events_may_be_duplicated_after_a_fault() {
-    let again = |mark: Vec<Delivery>| [deliveries(&ALL), mark, deliveries(&["a2"])].concat();
+    let again = |marker: Vec<Delivery>| [deliveries(&ALL), marker, deliveries(&["a2"])].concat();
     let rows = [quarantine_row("a2", State::Delivered)];
-    check_quarantine(&rows, &again(vec![mark(72)]), "", 0);
-    check_quarantine(&[], &again(vec![mark(72)]), "D:a2", 0);
+    check_quarantine(&rows, &again(vec![fault_marker(72)]), "", 0);
+    check_quarantine(&[], &again(vec![fault_marker(72)]), "D:a2", 0);
     check_quarantine(&rows, &again(vec![]), "D:a2", 0);
 }
 
@@ -376,6 +382,6 @@ fn a_spilled_event_must_arrive_and_may_arrive_again_after_a_fault() {
     let mut truth = truth();
     truth.ever_spilled.insert("a1".to_owned());
     truth.waiting.insert("b1".to_owned());
-    let arrived = [deliveries(&ALL[..4]), vec![mark(80)], deliveries(&["a1", "a2"])].concat();
+    let arrived = [deliveries(&ALL[..4]), vec![fault_marker(80)], deliveries(&["a1", "a2"])].concat();
     assert_eq!(summarize(&judge(&truth, &arrived, &[])), "L:b1 D:a2");
 }

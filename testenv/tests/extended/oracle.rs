@@ -132,7 +132,7 @@ async fn the_oracle_checks_real_deliveries() -> Result<()> {
     ghost.properties.message_id = Some("ghost".to_owned());
     let unacknowledged = commits.of(&events[10].0).context("event 10 has a commit")?;
     send(messages(0..12)).await?;
-    queue.mark(unacknowledged.commit_lsn).await?;
+    queue.add_fault_marker(unacknowledged.commit_lsn).await?;
     send(messages(0..1)).await?;
     send(messages(10..count - 1)).await?;
     send(vec![ghost]).await?;

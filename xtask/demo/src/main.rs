@@ -131,7 +131,7 @@ impl Demo<'_> {
         self.screen
             .print(&format!("relay killed (SIGKILL) with {count} events in flight; the writer continues"));
         let slot = Slot::wait_free(self.sql, SLOT, LIMIT).await?;
-        self.fixture.queue.mark(slot.confirmed_flush_lsn).await
+        self.fixture.queue.add_fault_marker(slot.confirmed_flush_lsn).await
     }
 
     /// Describes how much the relay has not acknowledged.

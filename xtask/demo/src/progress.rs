@@ -41,7 +41,7 @@ impl Latencies {
     pub(super) fn arrive(&mut self, consumer: &Consumer) {
         let deliveries = consumer.since(self.seen);
         self.seen += deliveries.len();
-        for delivery in deliveries.iter().filter(|delivery| delivery.mark().is_none()) {
+        for delivery in deliveries.iter().filter(|delivery| delivery.fault_marker().is_none()) {
             match self.commits.remove(delivery.message_id()) {
                 Some(at) => self.add(at, delivery.arrived),
                 None => _ = self.early.insert(delivery.message_id().to_owned(), delivery.arrived),

@@ -190,7 +190,7 @@ impl AckTracker {
     }
 
     /// Notes that an event of the open transaction was published, and would repeat if the session ended now.
-    pub(crate) fn mark_open_partly_published(&mut self) {
+    pub(crate) fn set_open_partly_published(&mut self) {
         if let Some(open) = &mut self.open {
             open.partly_published = true;
         }
@@ -384,7 +384,7 @@ mod tests {
         tracker.begin(Duration::ZERO, Lsn(10), 0).unwrap();
         let ack = tracker.track().unwrap();
         assert!(tracker.is_open(&ack) && !tracker.is_open_partly_published());
-        tracker.mark_open_partly_published();
+        tracker.set_open_partly_published();
         assert!(tracker.is_open_partly_published());
         tracker.commit(Lsn(10), Lsn(11)).unwrap();
         assert!(!tracker.is_open(&ack) && !tracker.is_open_partly_published());

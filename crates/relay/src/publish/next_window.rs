@@ -264,7 +264,7 @@ impl Scheduler {
         self.lanes.on_sent(now);
         self.rate.spend(items.len());
         if items.iter().flatten().any(|(_, event)| is_in_open_transaction(cx, event)) {
-            cx.acks.mark_open_partly_published();
+            cx.acks.set_open_partly_published();
         }
         let mut messages = Vec::with_capacity(items.len());
         messages.extend(items.iter().flatten().filter_map(|(_, event)| event.message().cloned()));

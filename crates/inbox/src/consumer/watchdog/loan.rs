@@ -19,7 +19,7 @@ use crate::consumer::errors::{BoxError, is_disconnect, is_read_only};
 use crate::inbox::Parameters;
 
 /// The class of the advisory lock by which heartbeats recognise a transaction.
-const MARK: i32 = 1_886_352_244;
+const LOCK_CLASS: i32 = 1_886_352_244;
 
 /// Builds the statements that disable the timeouts in effect, or with `$1` all that the server has. The library sets
 /// its own where it needs them, and `handle_limit` bounds the handler.
@@ -116,7 +116,7 @@ impl Loan<'_> {
         self.usage.watch.enter(Phase::Handler, Waiting::No);
         let call = format!(
             "select exists (select from pg_catalog.pg_locks
-                where locktype = 'advisory' and classid = {MARK} and objsubid = 2 and objid::int = $1) as is_open"
+                where locktype = 'advisory' and classid = {LOCK_CLASS} and objsubid = 2 and objid::int = $1) as is_open"
         );
         let row = self.usage.connections.call(&call, &[(&self.usage.watch.number, Type::INT4)]).await;
         match row.and_then(|row| row.try_get("is_open")) {
@@ -130,7 +130,7 @@ impl Loan<'_> {
         let usage = &self.usage;
         let raw = self.raw.as_mut().filter(|_| !usage.is_open()).ok_or("the database connection was lost")?;
         let setup = format!(
-            "{} set local postrider.any_isolation = on; select pg_advisory_xact_lock_shared({MARK}, {}); {last_setup}",
+            "{} set local postrider.any_isolation = on; select pg_advisory_xact_lock_shared({LOCK_CLASS}, {}); {last_setup}",
             self.profile.overrides, usage.watch.number
         );
         usage.watch.restart();

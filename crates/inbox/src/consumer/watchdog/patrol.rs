@@ -44,7 +44,7 @@ pub(crate) struct Watchdog {
 #[derive(Default)]
 struct State {
     clock: Clock,
-    /// The transactions by the numbers that mark their sessions.
+    /// The transactions by the numbers that identify their sessions.
     open: HashMap<i32, Watch>,
     /// The numbers of transactions whose connections were closed, and whose sessions may still hold locks.
     abandoned: VecDeque<i32>,
@@ -213,7 +213,7 @@ impl Watchdog {
 /// The side of a [`Watch`] that belongs to the waiting task. It serves the consecutive transactions of one loan.
 pub(crate) struct Watched<'a> {
     watchdog: &'a Watchdog,
-    /// Marks the session with an advisory lock. The SQL functions call this the process.
+    /// Identifies the session through an advisory lock. The SQL functions call this the process.
     pub(crate) number: i32,
     alarm: Arc<Notify>,
 }

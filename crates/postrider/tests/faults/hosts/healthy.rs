@@ -133,7 +133,7 @@ async fn slow_sessions_survive(shared: &Shared<'_>) -> Result<()> {
 async fn stays_active(site: &mut Site, trouble: impl AsyncFnOnce(&Site) -> Result<()>) -> Result<()> {
     site.start_both().await?;
     site.deliver().await?;
-    site.env.mark().await?;
+    site.env.add_fault_marker().await?;
     trouble(site).await?;
     site.verify().await?;
     site.relays[1].wait_reason("standby", LIMIT).await?;

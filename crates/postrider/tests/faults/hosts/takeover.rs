@@ -25,7 +25,7 @@ async fn resumes(shared: &Shared<'_>, fault: Fault, mode: Mode) -> Result<()> {
     let case = shared.case(&name, mode, async |site| {
         site.start_both().await?;
         site.deliver().await?;
-        site.env.mark().await?;
+        site.env.add_fault_marker().await?;
         match fault {
             Fault::PowerLoss => site.cut_power().await?,
             Fault::NoDatabase => site.hosts[0].cut_path(site.database_port)?,

@@ -91,7 +91,7 @@ async fn short_stall_causes_no_duplicates() -> Result<()> {
         scenario.postgres_link().stall();
         sleep(Duration::from_secs(3)).await;
         scenario.postgres_link().resume();
-        // No fault was marked, so the oracle rejects any duplicate.
+        // The queue has no fault marker, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await
@@ -151,7 +151,7 @@ mod extended {
         run_scenario("broker away for longer than wal_sender_timeout", options, async |scenario| {
             scenario.start_under_load().await?;
             // Events in flight when the broker stops may be delivered twice.
-            scenario.env.mark().await?;
+            scenario.env.add_fault_marker().await?;
             scenario.servers.rabbitmq.stop().await?;
             scenario.wait_outstanding(50).await?;
             let walsender = scenario.env.slot().await?.active_pid;

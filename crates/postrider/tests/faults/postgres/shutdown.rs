@@ -29,7 +29,7 @@ async fn stop(scenario: &mut Scenario) -> Result<PgLsn> {
 /// Starts the server. Nothing that was `acknowledged` may be repeated, wherever the slot has fallen back to.
 async fn start(scenario: &mut Scenario, acknowledged: PgLsn) -> Result<()> {
     scenario.servers.postgres.start_again().await?;
-    scenario.env.queue.mark(acknowledged).await?;
+    scenario.env.queue.add_fault_marker(acknowledged).await?;
     scenario.postgres_link().accept().await?;
     scenario.relay().wait_ready(LIMIT).await
 }

@@ -21,7 +21,7 @@ async fn only_the_event_that_closes_the_connection_is_quarantined() -> Result<()
     let options = Options::broker_link();
     run_scenario("connection closed by a message", options, async |scenario| {
         scenario.start_under_load().await?;
-        scenario.env.mark().await?;
+        scenario.env.add_fault_marker().await?;
         // FRAME_ERROR, SYNTAX_ERROR and UNEXPECTED_FRAME are the replies to a malformed message.
         for code in [501, 502, 505] {
             let refusal = scenario.broker_link().close_over(KEY, code);

@@ -66,7 +66,7 @@ fn resent<'a>(ids: &[HashSet<String>], deliveries: &'a [Delivery]) -> Vec<&'a st
     let mut crashes = 0;
     let mut found = Vec::new();
     for delivery in deliveries {
-        crashes += usize::from(delivery.mark().is_some());
+        crashes += usize::from(delivery.fault_marker().is_some());
         let id = delivery.message_id();
         found.extend(ids[..crashes].iter().any(|ids| ids.contains(id)).then_some(id));
     }
@@ -107,14 +107,14 @@ mod extended {
                     if broker { "the broker" } else { "the relay" }
                 );
                 if broker {
-                    scenario.env.mark().await?;
+                    scenario.env.add_fault_marker().await?;
                     scenario.servers.rabbitmq.sigkill().await?;
                     scenario.relay().wait_reason("broker", LIMIT).await?;
                     scenario.servers.rabbitmq.start_again().await?;
                     scenario.relay().wait_ready(LIMIT).await?;
                 } else {
                     scenario.relay().kill().await?;
-                    scenario.mark_when_inactive().await?;
+                    scenario.add_fault_marker_when_inactive().await?;
                     scenario.start_relay().await?;
                 }
             }

@@ -22,7 +22,7 @@ mod versioned {
             scenario.relay().wait_log("the exchange of this route is missing", LIMIT).await?;
             scenario.wait_published(200).await?;
             scenario.env.queue.bind(&late, "#").await?;
-            // No fault was marked, so the oracle also rejects duplicates.
+            // The queue has no fault marker, so the oracle also rejects duplicates.
             scenario.verify().await.map(drop)
         })
         .await
@@ -65,7 +65,7 @@ mod extended {
             // The stream has its own exchange, because a queue beside it may receive the event before the crash.
             stream.bind("streams", "#").await?;
             scenario.start_under_load().await?;
-            scenario.env.mark().await?;
+            scenario.env.add_fault_marker().await?;
             let headers = Some(r#"{"x-stream-filter-value": 42}"#);
             let culprit = scenario
                 .write_event(&TestEvent { headers, exchange: Some("streams"), ..TestEvent::new("a", 1) })
@@ -117,7 +117,7 @@ mod extended {
             scenario.program =
                 scenario.program.clone().set("rabbitmq.url", url).set("rabbitmq.password_file", &file);
             issue_token(broker, &next_token, 3600).await?;
-            scenario.env.mark().await?;
+            scenario.env.add_fault_marker().await?;
             // The relay is already trying to log in, so a slow start cannot outlast the first token.
             scenario.relays.push(scenario.program.run()?);
             scenario.relay().wait_reason("broker", LIMIT).await?;

@@ -17,7 +17,7 @@ fn options(lanes: &'static str, conf: &[(&str, &str)]) -> Options {
 async fn survives_channel_errors(scenario: &mut Scenario) -> Result<()> {
     scenario.env.queue.bind(scenario.env.name(), "single.#").await?;
     scenario.start_under_load().await?;
-    scenario.env.mark().await?;
+    scenario.env.add_fault_marker().await?;
     let missing = scenario.env.scope.named("missing");
     let closes = TestEvent { exchange: Some(&missing), ..TestEvent::new("closes its channel", 1) };
     let returns = TestEvent { routing_key: Some("nowhere"), ..TestEvent::new("is returned", 1) };

@@ -36,7 +36,7 @@ async fn survives_sigkill_of_relay_and_broker() -> Result<()> {
         let (broker, relay) = tokio::join!(servers.rabbitmq.sigkill(), relay.kill());
         broker.and(relay)?;
         scenario.servers.rabbitmq.start_again().await?;
-        scenario.mark_when_inactive().await?;
+        scenario.add_fault_marker_when_inactive().await?;
         scenario.start_relay().await
     })
     .await
@@ -93,7 +93,7 @@ async fn short_stall_causes_no_duplicates() -> Result<()> {
         scenario.broker_link().stall();
         sleep(Duration::from_secs(3)).await;
         scenario.broker_link().resume();
-        // No fault was marked, so the oracle rejects any duplicate.
+        // The queue has no fault marker, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await
@@ -127,7 +127,7 @@ async fn blocked_broker_does_not_prevent_shutdown() -> Result<()> {
         scenario.wait_outstanding(1000).await?;
         scenario.stop_relay(EXIT_LIMIT).await?;
         scenario.servers.rabbitmq.unblock().await?;
-        scenario.mark_when_inactive().await?;
+        scenario.add_fault_marker_when_inactive().await?;
         scenario.start_relay().await
     })
     .await

@@ -106,7 +106,7 @@ mod extended {
             })
             .await?;
 
-            scenario.env.mark().await?;
+            scenario.env.add_fault_marker().await?;
             cluster.lose_majority().await?;
             scenario.write_events(101, 200).await?;
             expect_progress(&healthy, cluster.node().ctl(), 10).await?;

@@ -46,7 +46,7 @@ mod extended {
             let mut previous = scenario.env.slot().await?.confirmed_flush_lsn;
             for _ in 0..size(20, 300) {
                 scenario.run_and_kill(SHORT_UPTIME, &consumer).await?;
-                let position = scenario.mark_when_inactive().await?.confirmed_flush_lsn;
+                let position = scenario.add_fault_marker_when_inactive().await?.confirmed_flush_lsn;
                 runs += 1;
                 moved += u32::from(position > previous);
                 previous = position;
@@ -67,7 +67,7 @@ mod extended {
             scenario.start_writer();
             for uptime in UPTIMES_MS {
                 scenario.run_and_kill(Duration::from_millis(uptime), &consumer).await?;
-                scenario.mark_when_inactive().await?;
+                scenario.add_fault_marker_when_inactive().await?;
             }
             scenario.start_relay().await?;
             scenario.consumer = Some(consumer);

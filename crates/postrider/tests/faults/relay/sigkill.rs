@@ -38,11 +38,12 @@ async fn kill_under_load(kills: usize, backlog: u64) -> Result<()> {
             consumer.wait_distinct(consumer.distinct() + 200 + 50 * number, LIMIT).await?;
             let outstanding = scenario.wait_outstanding(100).await?;
             scenario.relay().kill().await?;
-            let slot = scenario.mark_when_inactive().await?;
-            let marks = |deliveries: &[Delivery]| deliveries.iter().filter_map(Delivery::mark).count();
+            let slot = scenario.add_fault_marker_when_inactive().await?;
+            let markers =
+                |deliveries: &[Delivery]| deliveries.iter().filter_map(Delivery::fault_marker).count();
             consumer
-                .wait_until("the mark that follows the kill", LIMIT, |deliveries| {
-                    marks(deliveries) == number + 1
+                .wait_until("the fault marker that follows the kill", LIMIT, |deliveries| {
+                    markers(deliveries) == number + 1
                 })
                 .await?;
             scenario.ensure_nothing_passed(&slot, &consumer).await?;
@@ -69,7 +70,7 @@ fn unconfirmed(deliveries: &[Delivery]) -> Vec<usize> {
     let mut counts = Vec::new();
     let mut arrived = std::collections::HashSet::new();
     let mut rest = deliveries;
-    while let Some(end) = rest.iter().position(|delivery| delivery.mark().is_some()) {
+    while let Some(end) = rest.iter().position(|delivery| delivery.fault_marker().is_some()) {
         let (run, later) = (&rest[..end], &rest[end + 1..]);
         arrived.extend(run.iter().map(Delivery::message_id));
         let furthest = run.iter().filter_map(Delivery::position).max();

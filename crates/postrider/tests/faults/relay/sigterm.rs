@@ -25,7 +25,7 @@ async fn graceful_shutdown_causes_no_duplicates() -> Result<()> {
             ensure!(logged.contains(&position), "expected {position} in {logged:?}");
             scenario.start_relay().await?;
         }
-        // No fault was marked, so the oracle rejects any duplicate.
+        // The queue has no fault marker, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await
@@ -43,7 +43,7 @@ async fn relay_exits_while_the_broker_is_down() -> Result<()> {
             "the drain of {outstanding} events was not logged"
         );
         scenario.servers.rabbitmq.start_again().await?;
-        scenario.mark_when_inactive().await?;
+        scenario.add_fault_marker_when_inactive().await?;
         scenario.start_relay().await
     })
     .await
@@ -61,7 +61,7 @@ async fn second_signal_exits_immediately() -> Result<()> {
         let exit = scenario.relay().wait_exit(LIMIT).await?;
         ensure!(exit.code() == Some(130), "expected exit code 130: {exit}");
         scenario.servers.rabbitmq.unblock().await?;
-        scenario.mark_when_inactive().await?;
+        scenario.add_fault_marker_when_inactive().await?;
         scenario.start_relay().await
     })
     .await
@@ -94,7 +94,7 @@ async fn drain_timeout_interrupts_a_large_transaction() -> Result<()> {
         scenario.stop_relay(EXIT_LIMIT).await?;
         let log = scenario.relay().log_text();
         ensure!(log.contains("may be delivered again"), "possible duplicates were not logged");
-        scenario.mark_when_inactive().await?;
+        scenario.add_fault_marker_when_inactive().await?;
         scenario.program = scenario.program.clone().set("limits.events_per_second", "0");
         scenario.start_relay().await?;
         scenario.start_writer();
@@ -124,7 +124,7 @@ mod extended {
                 ensure!(log.contains("Postgres has stored the"), "the last acknowledgement has not arrived");
             }
             scenario.start_relay().await?;
-            // No fault was marked, so the oracle rejects any duplicate.
+            // The queue has no fault marker, so the oracle rejects any duplicate.
             scenario.verify().await.map(drop)
         })
         .await

@@ -74,7 +74,7 @@ async fn wait_status(scenario: &mut Scenario, parts: &[&str]) -> Result<()> {
 async fn kill_and_restart(scenario: &mut Scenario) -> Result<()> {
     scenario.relay().kill().await?;
     scenario.postgres_link().rate(None);
-    scenario.mark_when_inactive().await?;
+    scenario.add_fault_marker_when_inactive().await?;
     scenario.relays.push(scenario.program.run()?);
     Ok(())
 }
@@ -87,7 +87,7 @@ async fn a_busy_aggregate_is_spilled_and_survives_kills_while_storing_and_draini
         Quarantine::watch_spilling(&*scenario.env.sql().await?).await?;
         scenario.start_relay().await?;
         let consumer = Consumer::start(&scenario.env.queue).await?;
-        scenario.env.mark().await?;
+        scenario.env.add_fault_marker().await?;
         scenario.broker_link().rate(Some(4000));
         scenario.postgres_link().rate(Some(100_000));
         write(scenario, "single", EVENTS, 1, "{}").await?;
@@ -178,7 +178,7 @@ async fn a_valid_event_behind_many_undeliverable_ones_is_delivered() -> Result<(
 async fn scheduled_events_and_cancellations_survive_a_kill() -> Result<()> {
     run_scenario("scheduled", Options::postgres_link().short_lease(), async |scenario| {
         scenario.start_under_load().await?;
-        scenario.env.mark().await?;
+        scenario.env.add_fault_marker().await?;
         let reminders = Reminders::start(&scenario.env.scope.admin_url(), 1).await?;
         scenario.wait_quarantine("scheduled rows", |found| found.waiting() >= 10).await?;
         wait_status(scenario, &["\nscheduled "]).await?;

@@ -69,7 +69,7 @@ async fn relay_frozen_in_a_quarantine_transaction_does_not_block_failover() -> R
         };
         let storing = session("an insert that waits", "wait_event_type = 'Lock'").await?;
         scenario.relays[0].signal(Signal::SIGSTOP)?;
-        scenario.env.mark().await?;
+        scenario.env.add_fault_marker().await?;
         lock.batch_execute("commit").await?;
         let frozen = session("its transaction to become idle", "state = 'idle in transaction'").await?;
         ensure!(frozen == storing, "expected the same session: {frozen}, and not {storing}");

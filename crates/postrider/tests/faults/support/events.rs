@@ -53,11 +53,11 @@ impl Scenario {
         Ok(list.lines().filter(|line| line.contains(&ours)).map(pid).collect())
     }
 
-    /// Waits until the slot is inactive and publishes a mark, which allows duplicates above the slot's
+    /// Waits until the slot is inactive and publishes a fault marker, which allows duplicates above the slot's
     /// position.
-    pub(crate) async fn mark_when_inactive(&mut self) -> Result<Slot> {
+    pub(crate) async fn add_fault_marker_when_inactive(&mut self) -> Result<Slot> {
         let slot = Slot::wait_free(&*self.env.sql().await?, self.env.name(), LIMIT).await?;
-        self.env.queue.mark(slot.confirmed_flush_lsn).await?;
+        self.env.queue.add_fault_marker(slot.confirmed_flush_lsn).await?;
         Ok(slot)
     }
 

@@ -36,7 +36,7 @@ pub(crate) struct Scenario {
     pub(crate) consumer: Option<Consumer>,
     /// Messages that the test took from the queue before the consumer started.
     pub(crate) taken: Vec<Delivery>,
-    /// Faults that have no mark in the queue.
+    /// Faults that have no fault marker in the queue.
     pub(crate) faults: Vec<Fault>,
     postgres_link: Option<Link>,
     broker_link: Option<Link>,
@@ -74,7 +74,7 @@ pub(crate) async fn survives(
 ) -> Result<()> {
     run_scenario(name, options, async |scenario| {
         scenario.start_under_load().await?;
-        scenario.env.mark().await?;
+        scenario.env.add_fault_marker().await?;
         let started = Instant::now();
         inject_fault(scenario).await?;
         println!("{name}: the fault lasted {:.1?}", started.elapsed());

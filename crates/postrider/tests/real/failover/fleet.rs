@@ -60,11 +60,13 @@ impl Shard {
 
 /// Consumes up to an end marker. Queues with a single active consumer refuse the `basic.get` that `drain` uses.
 async fn consume_all(queue: &Queue) -> Result<Vec<Delivery>> {
-    queue.mark(0.into()).await?;
+    queue.add_fault_marker(0.into()).await?;
     let consumer = Consumer::start(queue).await?;
-    consumer.wait_until("the end marker", LIMIT, |all| all.iter().any(|one| one.mark().is_some())).await?;
+    consumer
+        .wait_until("the end marker", LIMIT, |all| all.iter().any(|one| one.fault_marker().is_some()))
+        .await?;
     let mut deliveries = consumer.stop().await?;
-    deliveries.retain(|delivery| delivery.mark().is_none());
+    deliveries.retain(|delivery| delivery.fault_marker().is_none());
     Ok(deliveries)
 }
 

@@ -28,7 +28,7 @@ mod extended {
         let relay = env.start_relay().await?;
         let mut writer = env.write(&load());
         writer.wait_events(100, LIMIT).await?;
-        env.mark().await?;
+        env.add_fault_marker().await?;
         primary.stop(Stop::Fast).await?;
         writer.stop().await?;
 
@@ -59,7 +59,7 @@ mod extended {
         env.sql = env.scope.connect().await?;
         env.write_some().await?;
         env.write_some().await?;
-        env.mark().await?;
+        env.add_fault_marker().await?;
         relay.signal(Signal::SIGCONT)?;
         env.verify_polled(relay).await
     }

@@ -19,7 +19,7 @@ pub(super) fn by_kind(faults: &[Fault], deliveries: &[Delivery]) -> BTreeMap<&'s
     let mut seen = HashSet::new();
     let mut duplicates = vec![0];
     for delivery in deliveries {
-        if delivery.mark().is_some() {
+        if delivery.fault_marker().is_some() {
             duplicates.push(0);
         } else if !seen.insert(delivery.message_id()) {
             *duplicates.last_mut().expect("the list starts with one entry") += 1;

@@ -107,9 +107,9 @@ impl Fixture {
         let has_warned =
             ["may be delivered again", "drain timeout"].iter().any(|warning| log.contains(warning));
         if has_caught_up && !has_warned {
-            self.env.queue.mark(u64::MAX.into()).await
+            self.env.queue.add_fault_marker(u64::MAX.into()).await
         } else {
-            self.mark_free().await
+            self.add_fault_marker_when_inactive().await
         }
     }
 
@@ -166,14 +166,14 @@ impl Fixture {
     }
 
     /// Queues a fault marker with the current slot position.
-    pub(super) async fn mark(&self) -> Result<()> {
-        self.env.mark().await
+    pub(super) async fn add_fault_marker(&self) -> Result<()> {
+        self.env.add_fault_marker().await
     }
 
     /// Waits until the slot is inactive, then queues a fault marker.
-    pub(super) async fn mark_free(&self) -> Result<()> {
+    pub(super) async fn add_fault_marker_when_inactive(&self) -> Result<()> {
         let slot = Slot::wait_free(&*self.env.sql().await?, self.env.name(), LIMIT).await?;
-        self.env.queue.mark(slot.confirmed_flush_lsn).await
+        self.env.queue.add_fault_marker(slot.confirmed_flush_lsn).await
     }
 
     /// Starts the consumer unless it is running.

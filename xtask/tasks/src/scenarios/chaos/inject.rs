@@ -39,37 +39,37 @@ pub(super) async fn inject(fixture: &mut Fixture, number: usize, fault: &Fault) 
         | Kind::BrokerLinkCut
         | Kind::BrokerLinkCutInFrame
         | Kind::BrokerLinkSilent => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             break_broker(fixture, fault).await?;
         }
         Kind::QueueUnbound | Kind::QueueFull => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             break_queue(fixture, fault).await?;
         }
         Kind::Poison => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             quarantine::poison(&fixture.env, &number.to_string()).await?;
         }
         Kind::QuarantineRetried => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             quarantine::retry(&fixture.env).await?;
         }
         Kind::PostgresRestarts
         | Kind::PostgresRestartsAtOnce
         | Kind::PostgresKilled
         | Kind::PostgresCrashes => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             restart_postgres(fixture, fault.kind).await?;
         }
         Kind::WalsenderTerminated
         | Kind::PostgresLinkCut
         | Kind::PostgresLinkCutInFrame
         | Kind::PostgresLinkSilent => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             break_postgres(fixture, fault).await?;
         }
         Kind::KilledWhileSpilling | Kind::KilledWhileDraining => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             kill_behind_busy_aggregate(fixture, fault.kind).await?;
         }
         Kind::RelayKilled | Kind::RelayTerminated | Kind::StandbyTakesOver => {
@@ -216,7 +216,7 @@ async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {
     match kind {
         Kind::RelayKilled => {
             fixture.kill().await?;
-            fixture.mark_free().await?;
+            fixture.add_fault_marker_when_inactive().await?;
             fixture.start()
         }
         Kind::RelayTerminated => {
@@ -224,7 +224,7 @@ async fn break_relay(fixture: &mut Fixture, kind: Kind) -> Result<()> {
             fixture.start()
         }
         _ => {
-            fixture.mark().await?;
+            fixture.add_fault_marker().await?;
             fixture.fail_over().await
         }
     }
