@@ -41,6 +41,10 @@ const EXIT_INTERRUPTED: i32 = 130;
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Limits the frames read in one iteration, so that confirms are handled promptly.
 const FRAMES_PER_ITERATION: usize = 512;
+/// Limits their size too, because the work for a row grows with its size.
+const BYTES_PER_ITERATION: usize = 2 << 20;
+/// A busy loop lets other tasks run at this interval. The status updates and the HTTP server share its thread.
+const YIELD_EVERY: Duration = Duration::from_millis(50);
 
 /// Why the main loop returned.
 #[derive(Debug)]
@@ -152,6 +156,7 @@ impl<S: EventSource> MainLoop<S> {
 
     /// Runs until a signal arrives, the source finishes or a fatal problem occurs.
     pub(crate) async fn run(mut self, mut signals: Signals) -> Exit {
+        let mut yielded_at = Instant::now();
         loop {
             self.run_outputs();
             self.publish_health();
@@ -169,6 +174,10 @@ impl<S: EventSource> MainLoop<S> {
             }
             if caught_up && self.receipts.gate.is_idle() && self.source.on_caught_up() {
                 self.end_session(SessionState::Starting);
+            }
+            if yielded_at.elapsed() >= YIELD_EVERY {
+                tokio::task::yield_now().await;
+                yielded_at = Instant::now();
             }
             if let Err(problem) = self.handle_next_input(&mut signals).await {
                 self.publish_final_health(&problem.what);
@@ -283,7 +292,7 @@ impl<S: EventSource> MainLoop<S> {
     /// Passes `first` and the frames buffered behind it to the state machine, reading the clock only once.
     fn ingest(&mut self, first: Frame) {
         let now = self.now();
-        let mut first = Some(first);
+        let (mut first, mut bytes) = (Some(first), 0);
         for _ in 0..FRAMES_PER_ITERATION {
             let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
             if let Frame::Begin { commit_lsn, committed_us } = frame {
@@ -297,10 +306,13 @@ impl<S: EventSource> MainLoop<S> {
                     IdScope::CommitTime => self.relay.set_server_identity(&committed_us.to_string(), 0),
                 }
             }
+            if let Frame::Change(content) | Frame::Message { content, .. } = &frame {
+                bytes += content.len();
+            }
             if let Err(error) = self.relay.on_frame(now, frame) {
                 return self.disconnect(&error.to_string());
             }
-            if !self.relay.accepting() {
+            if bytes >= BYTES_PER_ITERATION || !self.relay.accepting() {
                 return;
             }
         }
