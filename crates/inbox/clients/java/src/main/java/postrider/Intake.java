@@ -3,6 +3,7 @@ package postrider;
 import com.rabbitmq.client.ShutdownSignalException;
 import java.io.IOException;
 import java.sql.SQLException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -150,16 +151,23 @@ final class Intake {
         }
         health.clear(broker);
         postponeProbe();
+        var closed = new CompletableFuture<Void>();
         opened.onEnd(() -> {
             retryAfter(LEFT.equals(opened.endReason()) ? "starting" : "broker", opened.endReason());
             subscription = null;
-            Background.THREADS.execute(opened::close); // Another process can then take over.
+            Background.THREADS.execute(() -> {
+                try {
+                    opened.close(); // Another process can then take over.
+                } finally {
+                    closed.complete(null);
+                }
+            });
         });
-        supervise(opened);
+        supervise(opened, closed);
     }
 
     /** Gives up the subscription when it is time, which the workers cannot do while they wait for the database. */
-    private void supervise(Subscription current) {
+    private void supervise(Subscription current, CompletableFuture<Void> closed) {
         Background.after(SUPERVISION_MILLIS, () -> {
             if (isClosed || current.endReason() != null) {
                 return;
@@ -168,9 +176,10 @@ final class Intake {
                     && isSubscribing.compareAndSet(false, true)) {
                 current.flush();
                 current.end(LEFT);
-                Background.after(DEPARTURE_MILLIS, this::subscribeIfUnattended);
+                // Until its connection is closed, the loop would count itself as another consumer.
+                closed.thenRun(() -> Background.after(DEPARTURE_MILLIS, this::subscribeIfUnattended));
             } else {
-                supervise(current);
+                supervise(current, closed);
             }
         });
     }
