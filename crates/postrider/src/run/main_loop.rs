@@ -41,9 +41,9 @@ const EXIT_INTERRUPTED: i32 = 130;
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Limits the frames read in one iteration, so that confirms are handled promptly.
 const FRAMES_PER_ITERATION: usize = 512;
-/// Limits their size too, because the work for a row grows with its size.
+/// Limits the bytes read in one iteration, because a large row takes longer to process.
 const BYTES_PER_ITERATION: usize = 2 << 20;
-/// A busy loop lets other tasks run at this interval. The status updates and the HTTP server share its thread.
+/// The interval at which the main loop yields its thread to the status updates and the HTTP server.
 const YIELD_EVERY: Duration = Duration::from_millis(50);
 
 /// Why the main loop returned.

@@ -74,7 +74,7 @@ async fn event_is_outstanding_until_its_quarantine_row_is_committed() -> Result<
         lock.batch_execute("commit").await?;
         scenario.wait_parked(&first).await?;
         wait_slot_past(scenario, &first).await?;
-        // No fault was marked, so the oracle rejects any duplicate.
+        // The queue has no fault marker, so the oracle rejects any duplicate.
         scenario.verify_with_quarantined(&[&first]).await.map(drop)
     })
     .await
@@ -143,7 +143,7 @@ mod extended {
             scenario.retry_all().await?;
             // With its quarantine rows delivered, the aggregate is published directly again.
             scenario.write_event(&TestEvent { seq: 4, ..next }).await?;
-            // No fault was marked, so the oracle rejects any duplicate.
+            // The queue has no fault marker, so the oracle rejects any duplicate.
             scenario.verify().await?;
             ensure!(scenario.quarantine().await?.rows().len() == 3, "expected three rows, all delivered");
             Ok(())

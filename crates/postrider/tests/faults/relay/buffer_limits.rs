@@ -36,7 +36,7 @@ async fn reading_pauses_when_retries_fill_the_buffer() -> Result<()> {
         scenario.env.queue.bind(scenario.env.name(), "single.#").await?;
         scenario.relay().wait_ready(LIMIT).await?;
         ensure!(scenario.env.slot().await?.active_pid == walsender, "the replication session was restarted");
-        // No fault was marked, so the oracle rejects any duplicate.
+        // The queue has no fault marker, so the oracle rejects any duplicate.
         scenario.verify().await.map(drop)
     })
     .await

@@ -41,7 +41,7 @@ async fn expect_bounded_memory(
     let (verdict, _) = scenario.run_oracle(&[], limit()).await?;
     let used = scenario.relay().usage()?.peak_rss_bytes;
     println!("{name}: {} events, peak RSS {} MiB of {} MiB", verdict.committed, used >> 20, peak >> 20);
-    // No fault was marked, so the oracle rejects any duplicate.
+    // The queue has no fault marker, so the oracle rejects any duplicate.
     verdict.expect_clean()?;
     ensure!(used <= peak, "peak RSS of {used} bytes exceeds {peak}");
     let now = scenario.env.slot().await?.active_pid;
