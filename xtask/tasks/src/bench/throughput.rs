@@ -185,7 +185,11 @@ pub(super) async fn compare_traces(env: &BenchEnv, case: &Case, runs: u32) -> Re
 pub(super) async fn compare_streaming(env: &BenchEnv, case: &Case, runs: u32) -> Result<()> {
     let slot = |run: u32, is_on: bool| format!("streaming_{run}_{is_on}");
     let slots = (0..runs).flat_map(|run| [slot(run, false), slot(run, true)]);
-    let (drain, mut ratios) = (Drain::write(env, "streaming", case, slots).await?, Vec::new());
+    let warm_up = "streaming_warm_up";
+    let drain = Drain::write(env, "streaming", case, slots.chain([warm_up.to_owned()])).await?;
+    // The first drain on new servers is slower than the others, so it is not measured.
+    drain.relay(warm_up).await?;
+    let mut ratios = Vec::new();
     for run in 0..runs {
         let mut rates = [0.0; 2];
         // Swap the order in each run to cancel out drift in the machine's speed.
