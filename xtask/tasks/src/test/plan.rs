@@ -126,7 +126,8 @@ pub(super) fn jobs<'a>(binaries: &'a [TestBinary], selection: &Selection, worker
                     (true, true) => selection.weekly,
                 };
                 if applies && in_tier && selection.matches(&label) {
-                    let key = (index, group, faults, weekly::is_exclusive(&label));
+                    // The tests of a job run concurrently, so each exclusive test needs a job of its own.
+                    let key = (index, group, faults, weekly::is_exclusive(&label).then_some(test));
                     jobs.entry(key).or_insert(job).tests.push(test);
                 }
             }
@@ -259,8 +260,12 @@ mod tests {
     }
 
     #[test]
-    fn exclusive_tests_get_a_job_of_their_own() {
-        let tests = ["frameworks::celery", "conformance::catching_up::every_loop"];
+    fn each_exclusive_test_gets_a_job_of_its_own() {
+        let tests = [
+            "frameworks::celery",
+            "conformance::catching_up::every_adapter",
+            "conformance::catching_up::every_loop",
+        ];
         let binaries = [TestBinary {
             package: "inbox".to_owned(),
             target: "clients".to_owned(),
@@ -277,7 +282,7 @@ mod tests {
         };
         let planned: Vec<_> =
             jobs(&binaries, &selection, 3).into_iter().map(|job| (job.is_exclusive(), job.tests)).collect();
-        assert_eq!(planned, [(false, vec![tests[0]]), (true, vec![tests[1]])]);
+        assert_eq!(planned, [(false, vec![tests[0]]), (true, vec![tests[1]]), (true, vec![tests[2]])]);
     }
 
     #[test]
