@@ -6,6 +6,7 @@ import java.sql.SQLException;
 import java.sql.Types;
 import java.util.Objects;
 import java.util.stream.Stream;
+import org.postgresql.PGStatement;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
@@ -25,6 +26,11 @@ record Query(String sql, Object... parameters) {
     /** Returns the columns as text. */
     String[] fetch(Connection database) throws SQLException {
         try (var statement = database.prepareStatement(sql)) {
+            // Once the driver has prepared several statements on the server, it starts a new round trip before each one
+            // that returns text.
+            if (sql.contains(";") && statement.isWrapperFor(PGStatement.class)) {
+                statement.unwrap(PGStatement.class).setPrepareThreshold(0);
+            }
             for (int i = 0; i < parameters.length; i++) {
                 if (parameters[i] instanceof byte[] bytes) {
                     statement.setBytes(i + 1, bytes);
