@@ -71,7 +71,7 @@ fn set_delivered(admin: &Admin, lsn: Option<Lsn>) -> String {
 /// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
 ///
 /// The first checkpoint is the slot's `catalog_xmin`. If an earlier slot had the same name, the transactions
-/// since that slot's last checkpoint are recorded as a gap.
+/// since that slot's last checkpoint are recorded as a gap, and `drained_at` says whether a relay has read that slot.
 pub(crate) const WRITE: &str = "
 insert into postrider.relay as r
   (slot, publication, publication_oid, system_identifier, timeline, slot_lsn, watermark, stats_epoch,
@@ -85,7 +85,8 @@ where s.slot_name = $1::text and p.pubname = $2::text
 on conflict (slot) do update set
   publication = excluded.publication, publication_oid = excluded.publication_oid,
   system_identifier = excluded.system_identifier, timeline = excluded.timeline,
-  slot_lsn = excluded.slot_lsn, created_at = now(), watermark = excluded.watermark, drained_at = null,
+  slot_lsn = excluded.slot_lsn, created_at = now(), watermark = excluded.watermark,
+  drained_at = coalesce(r.drained_at, case when r.watermark is distinct from r.slot_lsn then now() end),
   decoded_txns = 0, stats_epoch = excluded.stats_epoch,
   confirmed_xid = excluded.confirmed_xid, confirmed_at = excluded.confirmed_at,
   existing_rows = null, existing_sent = null, existing_lsn = null,

@@ -17,6 +17,7 @@ use crate::marking::row::mark::Mark;
 use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::preflight::inspect::Inspection;
+use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::sql::quote::{comma_list, double_quoted, literal};
 use crate::sql::target::{Marking, RelayTarget};
@@ -36,14 +37,21 @@ pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspect
     if inspection.record.is_none() || inspection.backfill().is_some() || is_active(inspection) {
         return Ok(false);
     }
-    let statement = if inspection.poller().is_some() {
-        "select from postrider.poller where slot = $1 and server_start is null"
+    let source = if inspection.poller().is_some() { Source::Polling } else { Source::Wal };
+    Ok(!has_run(admin, target.slot(), source).await?
+        && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default()
+        && !had_backfill(admin, target).await?)
+}
+
+/// Whether the relay has ever read from a source. If it did so before its slot or source was replaced, `drained_at` is set.
+pub(super) async fn has_run(admin: &Admin, slot: &str, source: Source) -> Result<bool, Error> {
+    let is_new = if source == Source::Polling {
+        "select from postrider.relay join postrider.poller using (slot)
+         where slot = $1 and server_start is null and drained_at is null"
     } else {
         "select from postrider.relay where slot = $1 and watermark = slot_lsn and drained_at is null"
     };
-    Ok(admin.exists(WHAT, Operation::Relay, statement, &[target.slot()]).await?
-        && UnsentEvents::count(admin, target.slot()).await? == UnsentEvents::default()
-        && !had_backfill(admin, target).await?)
+    Ok(!admin.exists(WHAT, Operation::Relay, is_new, &[slot]).await?)
 }
 
 /// Whether the relay was set up with a backfill. A switch of the source keeps only the empty range that records this.

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use postrider_relay::Lsn;
 use tokio::time::sleep;
-use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::apply::{install_schema, run_step};
+use super::own_poller::has_run;
 use super::plan::Component;
 use super::polling::{init_command, lock_relay_row, pausing_writers, start_polling};
 use super::slot::slot_drop;
@@ -84,11 +84,11 @@ pub async fn switch_to_polling(
             None => preflight::inspect(admin, target).await?.check_no_gap(target)?,
         }
         unpublish(admin, target).await?;
-        let skipped = save_skipped_ranges(admin, target.slot()).await?;
+        let history = SavedHistory::read(admin, target.slot(), Source::Wal).await?;
         let forget = include_str!("switch/delete_record.sql");
         admin.execute(SWITCH, Operation::Relay, forget, target.slot()).await?;
         run_step(admin, &start_polling(target, end)).await?;
-        restore_skipped_ranges(admin, skipped).await?;
+        history.write(admin, target.slot()).await?;
         if let Some(selection) = selection {
             source::capture_rows(admin, target, &selection).await?;
         }
@@ -150,7 +150,7 @@ async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -
     // If the publication already had the tables, the slot holds events that polling has delivered.
     let advance = "select pg_replication_slot_advance($1, pg_current_wal_lsn())";
     observer.execute(SWITCH, Operation::Replicate, advance, slot).await?;
-    let skipped = save_skipped_ranges(admin, target.slot()).await?;
+    let history = SavedHistory::read(admin, slot, Source::Polling).await?;
     admin.execute(SWITCH, Operation::Create, "select postrider.stop_polling($1)", slot).await?;
     let all = target.with_tables(target.tables_with_command());
     for (table, facts) in all.tables().iter().zip(preflight::inspect_catalog(admin, &all).await?.tables) {
@@ -159,24 +159,33 @@ async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -
         }
     }
     preflight::record_slot(admin, Operation::Relay, target).await?;
-    restore_skipped_ranges(admin, skipped).await?;
+    history.write(admin, slot).await?;
     preflight::coverage(admin, target, Mode::Record).await?;
     Ok(preflight::inspect(admin, target).await?.check(target)?)
 }
 
-/// Reads the skipped ranges before the relay's record is replaced, because `find` relies on them.
-async fn save_skipped_ranges(admin: &Admin, slot: &str) -> Result<Option<Row>, Error> {
-    Ok(admin.query(SWITCH, Operation::Relay, include_str!("switch/read_skipped.sql"), &[slot]).await?.pop())
+/// What a switch copies from the relay's old record to its new one.
+struct SavedHistory {
+    /// The skipped ranges, on which `find` relies.
+    skipped: Option<String>,
+    /// `init` may discard the pending events of a relay that has never run.
+    has_run: bool,
 }
 
-/// Copies the result of [`save_skipped_ranges`] to the relay's new record.
-async fn restore_skipped_ranges(admin: &Admin, saved: Option<Row>) -> Result<(), Error> {
-    let Some(row) = saved else { return Ok(()) };
-    let statement = include_str!("switch/write_skipped.sql");
-    admin
-        .query_nullable(SWITCH, Operation::Relay, statement, &[row.get("slot"), row.get("skipped")])
-        .await
-        .map(drop)
+impl SavedHistory {
+    async fn read(admin: &Admin, slot: &str, source: Source) -> Result<Self, Error> {
+        let rows =
+            admin.query(SWITCH, Operation::Relay, include_str!("switch/read_skipped.sql"), &[slot]).await?;
+        let skipped = rows.first().and_then(|row| row.get("skipped"));
+        Ok(Self { skipped, has_run: has_run(admin, slot, source).await? })
+    }
+
+    async fn write(&self, admin: &Admin, slot: &str) -> Result<(), Error> {
+        let statement = include_str!("switch/write_history.sql");
+        let parameters: [Parameter<'_>; 3] =
+            [(&slot, Type::TEXT), (&self.skipped, Type::TEXT), (&self.has_run, Type::BOOL)];
+        admin.query_within(SWITCH, Operation::Relay, QUERY_TIMEOUT, statement, &parameters).await.map(drop)
+    }
 }
 
 async fn lock_tables(admin: &Admin, target: &RelayTarget, mode: &str) -> Result<(), Error> {

@@ -32,6 +32,8 @@ const SHARED: &[&str] = &[
 const WAL_ONLY: &[&str] = &[
     // These tests choose their sources themselves.
     "faults hosts::",
+    "real recovery::own_poller::preparation::a_prepared_relay_can_still_start_over",
+    "real recovery::own_poller::preparation::a_relay_that_has_run",
     "faults postgres::idle_slot::",
     "faults postgres::outages::survives_walsender_termination",
     "faults postgres::publication_changes::",

@@ -266,6 +266,47 @@ async fn a_repeated_init_keeps_the_pending_events_after_a_switch_to_polling() ->
 }
 
 #[tokio::test]
+async fn a_relay_that_has_run_keeps_its_pending_events_when_its_source_is_replaced() -> Result<()> {
+    let mut env = with_rows("replaced source", "(0, 2)").await?;
+    use_status(&mut env);
+    expect(&env.admin, "init --existing skip", 0).await?;
+    env.grant().await?;
+    env.start_relay().await?.expect_drain().await?;
+    let drop_slot = format!("slot drop {} --yes", env.name());
+    let replacements: [&[&str]; 4] = [
+        &["init --source polling"],
+        &["init --source wal"],
+        &[&drop_slot, "slot create", "recover --dismiss --yes"],
+        &["init --source polling", "init --source wal"],
+    ];
+    for (id, commands) in (1..).zip(replacements) {
+        for command in commands {
+            expect(&env.admin, command, 0).await?;
+        }
+        env.grant().await?;
+        env.execute(&format!("insert into events values ({id}); delete from events where id = {id}")).await?;
+        let (_, refusal) = expect(&env.admin, "init --existing publish", 1).await?;
+        ensure!(refusal.contains("was created without --existing publish"), "{commands:?}: {refusal}");
+        let mut relay = env.start_relay().await?;
+        env.wait_message(&id.to_string()).await?;
+        relay.expect_drain().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prepared_relay_can_still_start_over_after_a_switch_to_polling() -> Result<()> {
+    let mut env = with_rows("prepared switch", "(1, 0)").await?;
+    expect(&env.admin, "init", 0).await?;
+    expect(&env.admin, "init --source polling", 0).await?;
+    env.execute("insert into events values (2), (3); update events set status = 2 where id = 2").await?;
+    use_status(&mut env);
+    expect(&env.admin, "init --source polling --existing publish", 0).await?;
+    assert_eq!(received(&env).await?, "1 3");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_repeated_init_accepts_missing_rows_and_sends_those_of_a_forgotten_status() -> Result<()> {
     let mut env = with_rows("repeated init", "(1, 0), (2, 9), (3, 9)").await?;
     use_status(&mut env);
