@@ -164,11 +164,11 @@ async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -
     Ok(preflight::inspect(admin, target).await?.check(target)?)
 }
 
-/// What a switch copies from the relay's old record to its new one.
+/// The values that a switch copies from the relay's old record to its new one.
 struct SavedHistory {
-    /// The skipped ranges, on which `find` relies.
+    /// The ranges of rows that were not sent, as JSON. `postrider find` reads them.
     skipped: Option<String>,
-    /// `init` may discard the pending events of a relay that has never run.
+    /// Whether the relay has run. If it has not, `init --existing publish` may discard its pending events.
     has_run: bool,
 }
 

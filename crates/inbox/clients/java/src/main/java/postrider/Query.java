@@ -26,8 +26,8 @@ record Query(String sql, Object... parameters) {
     /** Returns the columns as text. */
     String[] fetch(Connection database) throws SQLException {
         try (var statement = database.prepareStatement(sql)) {
-            // Once the driver has prepared several statements on the server, it starts a new round trip before each one
-            // that returns text.
+            // A query with several statements must not be prepared on the server. The driver would then start a new
+            // round trip before each statement that returns text.
             if (sql.contains(";") && statement.isWrapperFor(PGStatement.class)) {
                 statement.unwrap(PGStatement.class).setPrepareThreshold(0);
             }
