@@ -19,8 +19,8 @@ class Proxy:
         self.cut_at: bytes | None = None
         #: Whether the sessions of silent connections stay on the server.
         self.lingers = True
-        #: The seconds between two full buffers of a large result.
-        self.pause = 0.0
+        #: Limits the rate of each connection, however the sender splits its data.
+        self.bytes_per_second: int | None = None
         self.cuts = 0
         #: How many silent connections their clients have tried to use.
         self.used_while_silent = 0
@@ -50,9 +50,9 @@ class Proxy:
                     break
                 if not data:
                     return
+                if self.bytes_per_second:
+                    time.sleep(len(data) / self.bytes_per_second)
                 (server if source is client else client).sendall(data)
-                if len(data) > 10000:
-                    time.sleep(self.pause)
             is_goodbye = data[:1] in (b"", b"X")
             self.used_while_silent += source is client and not is_goodbye
             if not self.lingers:

@@ -116,7 +116,7 @@ class Deadlines(unittest.TestCase):
     def test_a_result_may_flow_slowly(self) -> None:
         def check(kind: str) -> None:
             with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url) as subject:
-                proxy.pause = 0.1
+                proxy.bytes_per_second = 650_000
                 started = time.monotonic()
                 query = "select repeat('x', 65536) from generate_series(1, 40)"
                 self.assertEqual(subject.process("set local statement_timeout = 0", query), "process")
