@@ -4,6 +4,7 @@
 //! The Rust library is left out, because its driver is compiled into this program.
 
 use anyhow::Result;
+use tokio::sync::Semaphore;
 
 use super::{deferred, handlers, replicas, run_all, sessions};
 use crate::env::TestEnv;
@@ -47,11 +48,15 @@ fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
 
 /// Each version must recognise the other's heartbeats, and end the other's sessions once those stop.
 async fn check_beside_successors(loops: &[Loop], release: Release) -> Result<()> {
+    // Each subject starts about ten processes. If all subjects do so at once on two cores, the broker gets too little
+    // CPU time to elect the leader of a new quorum queue, and refuses the declaration with `cluster_not_formed`.
+    static RUNNING_SUBJECTS: Semaphore = Semaphore::const_new(2);
     run_all(subjects(loops, release), async |released| {
         let old = released.deferring();
         let new = Subject { mode: Mode { variant: Variant::Plain, ..old.mode }, ..old };
         // A build in the middle of a scenario would leave the first process alone for minutes.
         tokio::try_join!(old.build(), new.build())?;
+        let _permit = RUNNING_SUBJECTS.acquire().await?;
         tokio::try_join!(
             Box::pin(handlers::check_frozen_and_slow(old, new, "")),
             Box::pin(handlers::check_frozen_and_slow(new, old, "")),
