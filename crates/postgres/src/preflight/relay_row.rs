@@ -71,8 +71,8 @@ fn set_delivered(admin: &Admin, lsn: Option<Lsn>) -> String {
 /// Records a new or adopted slot ($1) and its publication ($2). Does nothing if either is missing.
 ///
 /// The first checkpoint is the slot's `catalog_xmin`. If an earlier slot had the same name, the transactions
-/// since that slot's last checkpoint are recorded as a gap. If the relay has run, the statement leaves a time in
-/// `drained_at`, so that the relay is not mistaken for a new one.
+/// since that slot's last checkpoint are recorded as a gap. If the relay has run, the statement ensures that
+/// `drained_at` is not null. Otherwise `init` would treat that relay as new.
 pub(crate) const WRITE: &str = "
 insert into postrider.relay as r
   (slot, publication, publication_oid, system_identifier, timeline, slot_lsn, watermark, stats_epoch,

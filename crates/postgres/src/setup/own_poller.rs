@@ -45,8 +45,8 @@ pub async fn is_unused(admin: &Admin, target: &RelayTarget, inspection: &Inspect
 
 /// Whether the relay has ever read from a source.
 ///
-/// Replacing the slot or the source resets `watermark` and `server_start`. Both operations therefore leave a time in
-/// `drained_at` if the relay has run.
+/// Replacing the slot or the source resets `watermark` and `server_start`. Both operations therefore ensure that
+/// `drained_at` is not null if the relay has run.
 pub(super) async fn has_run(admin: &Admin, slot: &str, source: Source) -> Result<bool, Error> {
     let is_new = if source == Source::Polling {
         "select from postrider.relay join postrider.poller using (slot)

@@ -19,7 +19,7 @@ class Proxy:
         self.cut_at: bytes | None = None
         #: Whether the sessions of silent connections stay on the server.
         self.lingers = True
-        #: Limits the rate of each connection, however the sender splits its data.
+        #: The maximum transfer rate of each connection, or None for no limit.
         self.bytes_per_second: int | None = None
         self.cuts = 0
         #: How many silent connections their clients have tried to use.

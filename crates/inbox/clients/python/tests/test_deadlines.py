@@ -116,6 +116,7 @@ class Deadlines(unittest.TestCase):
     def test_a_result_may_flow_slowly(self) -> None:
         def check(kind: str) -> None:
             with closing(Proxy(URL)) as proxy, impatient(kind, proxy.url) as subject:
+                # At this rate, the result takes more than four seconds, which exceeds the deadline.
                 proxy.bytes_per_second = 650_000
                 started = time.monotonic()
                 query = "select repeat('x', 65536) from generate_series(1, 40)"

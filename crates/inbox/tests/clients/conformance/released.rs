@@ -48,8 +48,8 @@ fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
 
 /// Each version must recognise the other's heartbeats, and end the other's sessions once those stop.
 async fn check_beside_successors(loops: &[Loop], release: Release) -> Result<()> {
-    // Each subject starts about ten processes. If all subjects do so at once on two cores, the broker gets too little
-    // CPU time to elect the leader of a new quorum queue, and refuses the declaration with `cluster_not_formed`.
+    // The scenarios start about ten consumer processes for each library. Testing all libraries at once overloads a
+    // machine with two cores. The leader election of a new quorum queue can then time out with `cluster_not_formed`.
     static RUNNING_SUBJECTS: Semaphore = Semaphore::const_new(2);
     run_all(subjects(loops, release), async |released| {
         let old = released.deferring();
