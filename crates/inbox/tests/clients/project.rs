@@ -25,6 +25,7 @@ pub(crate) enum Release {
     V0_6,
     V0_7,
     V0_8,
+    V0_9,
 }
 
 impl Release {
@@ -35,6 +36,7 @@ impl Release {
             Self::V0_6 => "f2b0323f",
             Self::V0_7 => "98137d34",
             Self::V0_8 => "9108245c",
+            Self::V0_9 => "60a74052",
         }
     }
 }
@@ -153,7 +155,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 5] = [const { OnceCell::const_new() }; 5];
+        static CHECKOUTS: [OnceCell<PathBuf>; 6] = [const { OnceCell::const_new() }; 6];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;
