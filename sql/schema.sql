@@ -984,7 +984,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 12 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 13 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

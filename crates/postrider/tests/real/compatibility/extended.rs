@@ -7,13 +7,14 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions};
 
 use super::scenario::{self, wait_states};
-use super::{deferred, dumps, expect_entries, releases, releases_with, waiting};
-use crate::support::{TestEnv, expect};
+use super::{RELEASES, deferred, dumps, expect_entries, releases, releases_with, waiting};
+use crate::support::{TestEnv, command, expect};
 
-/// Columns, indexes, function definitions, comments and privileges of the schema.
+/// Relations, columns, indexes, function definitions, comments and privileges of the schema.
 const DEFINITIONS: &str = "
 select concat_ws(' ', table_name, column_name, udt_name, is_nullable, column_default)
     from information_schema.columns where table_schema = 'postrider'
+union select concat_ws(' ', relname, relpersistence) from pg_class where relnamespace = 'postrider'::regnamespace
 union select indexdef from pg_indexes where schemaname = 'postrider'
 union select pg_get_functiondef(oid) from pg_proc where pronamespace = 'postrider'::regnamespace
 union select concat_ws(' ', identity, description)
@@ -251,6 +252,22 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
     }
     ensure!(with_timers >= 4, "no release was recorded with timers");
     ensure!(with_erasure >= 4, "no release was recorded with an erasure");
+    Ok(())
+}
+
+/// The schemas of 0.8.0 and 0.9.0 differ, although both have version 12.
+#[tokio::test]
+async fn doctor_takes_neither_schema_of_version_12_for_a_damaged_one() -> Result<()> {
+    let (server, _) = fresh_installation().await?;
+    for release in ["9108245c", "60a74052"].map(|commit| Path::new(RELEASES).join(commit)) {
+        for env in [restore(&server, &release).await?, load(&server, &release, "polling.dump").await?] {
+            let doctor = command(&env.program, "doctor").await?.stdout;
+            ensure!(doctor.contains("are in place") && !doctor.contains("PR-015"), "{doctor}");
+            expect(&env.admin, "init", 0).await?;
+            // The `init` of those releases leaves the functions of a higher version alone.
+            assert_eq!(env.text("select (postrider.schema_version() > 12)::text").await?, "true");
+        }
+    }
     Ok(())
 }
 

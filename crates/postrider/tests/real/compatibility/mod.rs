@@ -5,7 +5,7 @@
 //! a polling database and the values of their Helm chart. The dumps of releases that can schedule events also hold
 //! the events of [`waiting`], since 0.3.0 timers, and since 0.4.0 an erasure and [`deferred`] messages.
 //! Beside the folders, two lists have the public interfaces of all releases, and are only ever added to.
-//! A third file has the function bodies that the [`dumps`] share.
+//! A third file has the function bodies that the [`dumps`] share, and a fourth has the latest release's [`sql_versions`].
 //! `docs/development.md` explains how to record another.
 
 mod deferred;
@@ -15,6 +15,7 @@ mod interface;
 mod owners;
 mod record;
 mod scenario;
+mod sql_versions;
 mod statements;
 mod waiting;
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 
 use super::interface::Interface;
-use super::{RELEASES, dumps, scenario, waiting};
+use super::{RELEASES, dumps, scenario, sql_versions, waiting};
 use crate::support::TestEnv;
 
 const CHART: &str = "crates/postrider/dist/helm/postrider";
@@ -57,7 +57,7 @@ pub(super) async fn if_requested() -> Result<()> {
         env.execute(&released("sql/roles.sql")?).await?;
         dumps::write(&folder.join("polling.dump"), env.name(), &dump(&env)?)?;
     }
-    Ok(())
+    sql_versions::record(|name| released(&format!("sql/{name}.sql")))
 }
 
 /// Adds a release's entries to a list, except for SQL functions that only other SQL functions call.
