@@ -162,7 +162,8 @@ impl Driver {
         delivered: Option<&DeliveredPosition>,
     ) -> Result<(Step, Seen), Error> {
         self.check_configuration_once(admin, target).await?;
-        let mut run = Run { driver: self, admin, target, delivered, seen: None, has_lock: false };
+        let mut run =
+            Run { driver: self, admin, target, delivered, seen: None, has_lock: false, dropped_for: None };
         let mut known = *self.known.lock();
         let step = Box::pin(drive(&mut run, &mut known, self.policy)).await;
         *self.known.lock() = known;
@@ -234,7 +235,7 @@ impl Driver {
         let (facts, _) = Facts::of(inspection, target, &evidence, Instant::now());
         if facts.source == Source::Polling {
             if inspection.record.iter().any(|row| row.system_identifier != inspection.system_identifier) {
-                self.warn_once("the database may have gone back: it was restored into another cluster");
+                self.warn_once("the database may have gone back: it is in another cluster, as after a restore or pg_upgrade");
             }
             return Ok(evidence);
         }
@@ -302,6 +303,8 @@ struct Run<'a> {
     delivered: Option<&'a DeliveredPosition>,
     seen: Option<Seen>,
     has_lock: bool,
+    /// The problem for which this run has dropped the slot. Later observations show only that the slot is missing.
+    dropped_for: Option<FatalProblem>,
 }
 
 impl Database for Run<'_> {
@@ -323,7 +326,10 @@ impl Database for Run<'_> {
             Step::RecordGap => setup::record_moved_slot(admin, slot).await?,
             Step::Adopt => self.adopt(seen).await?,
             Step::Measure => return self.measure(seen).await,
-            Step::DropSlot => drop(setup::slot_drop(admin, slot).await?),
+            Step::DropSlot => {
+                setup::slot_drop(admin, slot).await?;
+                self.dropped_for.clone_from(&seen.problem);
+            }
             Step::Prepare(repair) => Box::pin(self.prepare(seen, repair)).await?,
             Step::FinishBackfill => drop(source::finish_backfill(admin, target).await?),
             // The transaction that switches repeats the checks of the decision, because a relay may run until then.
@@ -389,7 +395,7 @@ impl Run<'_> {
         let (Driver { options, on_progress, metrics, .. }, admin, target) =
             (self.driver, self.admin, self.target);
         let recovery = self.driver.recovery(seen, repair);
-        let what = &recovery.problem.what;
+        let what = &self.dropped_for.as_ref().unwrap_or(&recovery.problem).what;
         if metrics.is_some() {
             info!("preparing a recovery: {what}");
             if source::is_backfill_order_approximate(admin, target, &recovery.backfill).await? {

@@ -46,6 +46,7 @@ async fn the_recovery_of_an_invalidated_slot_survives_a_kill() -> Result<()> {
     cluster.wait_until(0, "select wal_status = 'lost' from pg_replication_slots").await?;
     let mut slow = cluster.program().set("limits.events_per_second", "1").run()?;
     slow.wait_log("recovering automatically", LIMIT).await?;
+    assert!(slow.log_text().contains(&format!("because the slot {} is lost", cluster.env.name())));
     slow.wait_reason("postgres", LIMIT).await?;
     slow.kill().await?;
     cluster.write().await?;
