@@ -37,6 +37,12 @@ select from (values ('poller', 'select'), ('poller', 'update'), ('captured', 'se
     ('captured_seq_seq', 'select')) n (name, privilege)
 where not has_table_privilege('postrider.' || name, privilege)";
 
+/// The polling trigger's sequences that are unlogged, as before release 0.10.0, and that the current role may read.
+const UNLOGGED_SEQUENCES: &str = "
+select 'postrider.' || relname from pg_class
+where relnamespace = to_regnamespace('postrider') and relname in ('scratch_deferred_seq', 'scratch_lastval_seq')
+  and relpersistence = 'u' and has_table_privilege(oid, 'select')";
+
 /// Lists the relays that have triggers but no record, and those other than $1 that are inactive and have a backlog.
 const UNATTENDED: &str = "
 select t.owner from (select distinct owner from postrider.capture_triggers(null)) t, postrider.polling_status(t.owner) status
@@ -108,7 +114,7 @@ pub(super) async fn polling_findings(
     target: &RelayTarget,
     poller: &PollerFacts,
 ) -> Result<Vec<Finding>, Error> {
-    let mut findings = Vec::new();
+    let mut findings = Vec::from_iter(damaged_sequence(admin).await?);
     if lacks_polling_privilege(admin).await? {
         let role = quoted(&admin.0.server.user);
         let what =
@@ -141,6 +147,19 @@ pub(super) async fn polling_findings(
         }
     }
     Ok(findings)
+}
+
+/// Reports a sequence that a promotion has left with a page of zeros. Such a sequence has no row.
+async fn damaged_sequence(admin: &Admin) -> Result<Option<Finding>, Error> {
+    for row in admin.query(EXAMINE_POLLING, Operation::Poll, UNLOGGED_SEQUENCES, &[]).await? {
+        let sequence: &str = row.get(0);
+        if !admin.exists(EXAMINE_POLLING, Operation::Poll, &format!("select from {sequence}"), &[]).await? {
+            let what = format!("the unlogged sequence {sequence} is damaged");
+            let why = "the application's commits with events fail; the fix replaces it and keeps all pending events";
+            return Ok(Some(Finding::error(FindingCode::NotDurable, what, why).fix("postrider init")));
+        }
+    }
+    Ok(None)
 }
 
 /// Reports triggers whose rows no relay reads, whichever source the target uses.

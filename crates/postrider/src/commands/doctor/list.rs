@@ -183,8 +183,8 @@ findings! {
     "Every walsender of the server is in use. It is only a warning while the relay has one."
     "`alter system set max_wal_senders`, and a restart"
 43 NotDurable "not_durable" "warning" [FindingCode::NotDurable]
-    "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged."
-    "`alter system set`, `alter table … set logged`"
+    "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged, or a sequence is damaged."
+    "`alter system set`, `alter table … set logged`, `postrider init`"
 44 OpenTransaction "open_transaction" "warning" [FindingCode::OpenTransaction | FindingCode::Stop(Reason::OpenTransactions)]
     "A writing transaction has been open for over a minute, which retains WAL."
     "Identify the session, then `select pg_terminate_backend`"

@@ -7,6 +7,7 @@ mod fixture;
 mod messages;
 mod migrations;
 mod own_tables;
+mod sequences;
 mod server_moves;
 mod setup;
 mod switching;
