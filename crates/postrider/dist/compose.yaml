@@ -1,8 +1,12 @@
 # Postgres, RabbitMQ and the relay, to try them on one machine. From the top of the checkout:
 #   docker compose --file crates/postrider/dist/compose.yaml up --build
-# then write an event, and look for it in the queue "events":
+# Then write an event from another terminal:
 #   docker compose --file crates/postrider/dist/compose.yaml exec postgres psql -U postgres shop -c \
 #     "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload) values ('order', '42', 'placed', '{}')"
+# To see its message, open http://localhost:15672/#/queues/shop/events, log in as "admin" with the password "admin",
+# and choose "Get messages". The relay's status page is at http://localhost:9465/.
+#
+# If a local server already uses one of the ports, set POSTGRES_PORT, AMQP_PORT, MANAGEMENT_PORT or STATUS_PORT to a free one.
 # The passwords are examples, so all ports are published on localhost only.
 
 name: postrider
@@ -21,7 +25,7 @@ services:
       POSTGRES_DB: shop
       POSTGRES_PASSWORD: postgres
     volumes: ["postgres:/var/lib/postgresql/data"]
-    ports: ["127.0.0.1:5432:5432"]
+    ports: ["127.0.0.1:${POSTGRES_PORT:-5432}:5432"]
     healthcheck:
       test: ["CMD", "pg_isready", "--host", "127.0.0.1", "--username", "postgres", "--dbname", "shop"]
       interval: 2s
@@ -37,7 +41,7 @@ services:
       - "./compose/rabbitmq.conf:/etc/rabbitmq/conf.d/20-postrider.conf:ro"
       - "./compose/definitions.json:/etc/rabbitmq/definitions.json:ro"
       - "rabbitmq:/var/lib/rabbitmq"
-    ports: ["127.0.0.1:5672:5672", "127.0.0.1:15672:15672"]
+    ports: ["127.0.0.1:${AMQP_PORT:-5672}:5672", "127.0.0.1:${MANAGEMENT_PORT:-15672}:15672"]
     healthcheck:
       test: ["CMD", "rabbitmq-diagnostics", "--quiet", "check_port_connectivity"]
       interval: 5s
@@ -76,7 +80,7 @@ services:
       POSTRIDER_LIMITS_SPILL_BYTES: "1073741824"
       POSTRIDER_RECOVER_AUTO: "true"
       POSTRIDER_QUARANTINE_AUTO_RETRY: "true"
-    ports: ["127.0.0.1:9465:9465"]
+    ports: ["127.0.0.1:${STATUS_PORT:-9465}:9465"]
     depends_on:
       roles: { condition: service_completed_successfully }
       rabbitmq: { condition: service_healthy }

@@ -4,6 +4,7 @@ databases: []
 
 defaults:
   image:
+    # No registry has this image. Build it, push it to your registry, and set its name here.
     repository: postrider
     # Empty selects the chart's appVersion.
     tag: ""
