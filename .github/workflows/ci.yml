@@ -17,7 +17,7 @@ jobs:
   test:
     name: ${{ matrix.extended && 'Second tier' || 'First tier' }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 200
     strategy:
       fail-fast: false
       matrix:
@@ -38,19 +38,22 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - uses: Swatinem/rust-cache@v2
         with:
+          cache-on-failure: true
           key: extended-${{ matrix.extended }}
       - if: matrix.extended
         run: rustup component add clippy rustfmt
       - if: matrix.extended
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       # Some packages of the tests need a newer Node.js than Debian's.
       - if: matrix.extended
-        uses: actions/setup-node@v4
+        uses: actions/setup-node@v7
         with:
           node-version: 20
       - run: cargo xtask test --yes ${{ matrix.extended && '--extended' || '' }}
+        # This is enough for a run without caches. It ends before the job's limit, so that the cache is still saved.
+        timeout-minutes: 180
 
   ordinary-user:
     name: Demo without root access
@@ -83,6 +86,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
       - run: brew install postgresql@18 rabbitmq
       - run: cargo xtask demo --seconds 4
       - run: cargo test --locked --workspace --all-features --profile dev --no-run
@@ -94,6 +99,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
       - run: cargo check --locked --package postrider-inbox --features sqlx
 
   oldest-rust:
@@ -109,6 +116,8 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           rustup override set "$version"
       - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
       # sqlx 0.9 needs a newer Rust.
       - run: cargo build --locked --workspace --all-targets --features all-tests,sqlx,metrics-0_25
 
@@ -119,6 +128,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
+        with:
+          cache-on-failure: true
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny

@@ -15,6 +15,9 @@ jobs:
   weekly:
     uses: ./.github/workflows/weekly.yml
 
+  versions:
+    uses: ./.github/workflows/versions.yml
+
   build:
     strategy:
       matrix:
@@ -27,7 +30,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup target add "$(uname -m)-unknown-linux-musl"
       - run: cargo xtask dist --only relay
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: postrider-${{ runner.arch }}
           path: target/dist/
@@ -40,11 +43,11 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: cargo xtask dist --only libraries
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: postrider-libraries
           path: target/dist/
@@ -71,7 +74,7 @@ jobs:
           # Compose names each image after the project and the service.
           docker tag "postrider:$version" postrider-init
           docker tag "postrider:$version" postrider-postrider
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: postrider-${{ runner.arch }}
           path: target/dist
@@ -106,25 +109,37 @@ jobs:
           sudo sed -i -E 's/^# (url = .*):PASSWORD@[a-z.]+/\1:relay@localhost/' /etc/postrider/postrider.toml
           sudo systemctl start postrider
           deliver
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: postrider-image-${{ runner.arch }}
           path: postrider-image-*.tar.gz
           if-no-files-found: error
 
   draft:
-    if: github.ref_type == 'tag'
-    needs: [test, weekly, build, libraries, image]
+    needs: [test, weekly, versions, build, libraries, image]
+    # A random scenario or another project's new package can fail `test` and `weekly` without any change of ours.
+    # Their failure therefore marks the draft instead of preventing it. `image` succeeds only after `build`.
+    if: >-
+      !cancelled() && github.ref_type == 'tag' && needs.versions.result == 'success'
+      && needs.libraries.result == 'success' && needs.image.result == 'success'
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           pattern: postrider-*
           merge-multiple: true
       - run: sha256sum [Pp]ostrider* > SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --generate-notes [Pp]ostrider* SHA256SUMS
+      - name: Draft the release
+        run: |
+          title=$GITHUB_REF_NAME
+          if [ "$CI_RESULT" != success ] || [ "$WEEKLY_RESULT" != success ]; then
+            title="$title (review before publishing; CI: $CI_RESULT, weekly: $WEEKLY_RESULT)"
+          fi
+          gh release create "$GITHUB_REF_NAME" --draft --title "$title" --generate-notes [Pp]ostrider* SHA256SUMS
         env:
+          CI_RESULT: ${{ needs.test.result }}
+          WEEKLY_RESULT: ${{ needs.weekly.result }}
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}

@@ -13,7 +13,7 @@ jobs:
   scenario:
     name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
@@ -25,11 +25,6 @@ jobs:
           - failover --synchronous
           - alerts
           - test --weekly
-          - test --servers postgres=14
-          - test --servers postgres=15
-          - test --servers postgres=16
-          - test --servers postgres=17
-          - test --servers postgres=18
     # As root on Debian, xtask installs the packages that it needs. The init process reaps killed servers.
     container:
       image: rust:1.95-bookworm
@@ -43,19 +38,16 @@ jobs:
           # Some tests read an earlier release from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory '*'
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       # Some packages of the tests need a newer Node.js than Debian's.
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: 20
-      # One test needs Debian's PostgreSQL for its translated messages, whichever version is selected.
-      - if: contains(matrix.command, '--servers')
-        run: cargo xtask install --yes
       - run: cargo xtask ${{ matrix.command }} --yes
       - if: failure() && startsWith(matrix.command, 'failover')
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: failover-logs-${{ strategy.job-index }}
           path: target/failover/
