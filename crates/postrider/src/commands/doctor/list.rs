@@ -215,7 +215,7 @@ findings! {
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
      cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, the settings \
-     select no new row, rows were [left out or cannot be marked](replacing-a-poller.md#which-rows-are-marked), a mark \
+     select no new row, rows were [left out or cannot be marked](marking.md#which-rows-are-marked), a mark \
      would be sent as an event, the schema has no receipts, deleted rows bypass the archive, or a trigger could not be tried."
     "Grant the printed privileges, or correct what the message names."
 58 ColumnType "column_type" "warning"
@@ -326,7 +326,7 @@ findings! {
     "On RabbitMQ 4, run `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
 118 UnreadTable "table_unread" "warning"
     "`init` has added a table that the running relay does not read, or polls with other settings."
-    "Deploy a relay that lists the table, or [complete its removal](recovery.md#rolling-back) with `postrider init`."
+    "Deploy a relay that lists the table, or [complete its removal](migration-tools.md#rolling-back) with `postrider init`."
 119 UnreadSlot "slot_unread" "warning"
     "Nobody reads the slot of another relay of this database, so it retains more and more WAL."
     "Start that relay. If it is retired, drop and forget its slot with the commands in the message."
@@ -350,7 +350,7 @@ findings! {
     "The relay [does not stream](database.md#where-the-relay-streams) large transactions, so events wait while the server reads one at its commit."
     "None is needed. To shorten that wait, remove the cause that the message names."
 150 MixedOwners "mixed_owners" "warning"
-    "A function that runs as its owner may not use a function or table of [another owner](database.md#owners)."
+    "A function that runs as its owner may not use a function or table of [another owner](security.md#owners)."
     "The printed `alter … owner to`"
 151 UntrackedSessions "track_activities" "warning"
     "`track_activities` is off, so consumers cannot end the sessions of a frozen process."

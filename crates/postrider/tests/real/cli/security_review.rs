@@ -1,4 +1,4 @@
-//! Installs everything as the section "Security review" of `docs/database.md` says, and compares it with the catalog.
+//! Installs everything as the section "Security review" of `docs/security.md` says, and compares it with the catalog.
 
 use std::collections::BTreeSet;
 
@@ -64,14 +64,14 @@ async fn expect_catalog(env: &TestEnv, section: &str) -> Result<()> {
     ] {
         let actual: BTreeSet<String> =
             env.sql.query(query, &[]).await?.iter().map(|row| row.get(0)).collect();
-        assert_eq!(&actual ^ &documented, BTreeSet::new(), "docs/database.md differs from: {query}");
+        assert_eq!(&actual ^ &documented, BTreeSet::new(), "docs/security.md differs from: {query}");
     }
     Ok(())
 }
 
 #[tokio::test]
 async fn an_owner_who_is_not_a_superuser_installs_and_restores_what_the_manual_lists() -> Result<()> {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/database.md"))?;
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/security.md"))?;
     let section = between(&manual, "\n## Security review\n", "\n## ")?;
     // The server is private, because roles belong to the whole server.
     let server = Postgres::start(PostgresOptions { fsync: false, ..PostgresOptions::default() }).await?;
