@@ -1,7 +1,8 @@
 -- Coverage: the proof that every row of an outbox table was also written to the replication stream.
 -- `postrider init` installs these functions after schema.sql. They are internal to Postrider.
 --
--- The rule: any period in which coverage cannot be proven is a recorded gap.
+-- The rule: any period in which coverage cannot be proven is a recorded gap. check_coverage applies it, so start reading
+-- there, under the heading "The check". The functions before that heading examine the catalog, and read and write gaps.
 --
 -- A row reaches the stream through a chain of catalog rows: the publication, the table's membership in it, and the
 -- attachment of each partition. This file calls them links. PostgreSQL writes a new version of a catalog row for every
@@ -464,6 +465,11 @@ $$;
 comment on function postrider.was_empty_as_owner is
     'Internal: calls was_empty for the relay, which may lack SELECT on an outbox table.';
 
+-- "observed" is the relation's own entry in an observation, and "recorded" is the whole earlier observation. There is a gap:
+--   - if the relation has a problem, or had one at the last check;
+--   - if its table's links to the publication, or its table's polling trigger, have changed;
+--   - if its links are the same, but it was rewritten and may have been unlogged in the meantime;
+--   - if it is new or was attached again, unless it provably brought no rows along.
 create or replace function postrider.gap_cause(relation oid, observed jsonb, recorded jsonb) returns text
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -687,6 +693,15 @@ $$;
 comment on function postrider.store_gaps is
     'Internal: replaces the gaps of a slot, merging those with the same table and cause.';
 
+-- The check
+--
+-- check_coverage comes first, and its steps follow in the order in which it calls them. find_gaps lists the reasons for a
+-- gap. A parameter of type record is the variable of the same name in check_coverage. Its fields are the OUT parameters of
+-- the step that returned it, except that those of "relay" are the columns of the first query.
+--
+-- The IMMUTABLE functions only compute values. The VOLATILE ones must remain so even if they write nothing, because each of
+-- their statements needs a new snapshot. All of them run as the caller, and inherit the planner settings of check_coverage.
+
 -- The tables default to the recorded ones. The modes are:
 --   'read'    changes nothing;
 --   'record'  stores the result, and leaves recorded tables that are not in the list as they are;
@@ -709,214 +724,443 @@ create or replace function postrider.check_coverage(slot_name text, tables text[
 returns jsonb language plpgsql
 set search_path = pg_catalog, pg_temp set plan_cache_mode = force_generic_plan set jit = off as $$
 declare
-    this_cluster text := (select system_identifier::text from pg_control_system());
     relay record;
-    recorded jsonb;
-    observed jsonb;
-    updated jsonb;
-    entries jsonb;
-    is_foreign boolean;
-    resumed jsonb;
-    resumed_gaps jsonb;
-    growing_gaps jsonb;
-    unlisted text[];
-    still_captured jsonb := '{}';
-    former jsonb := '[]';
-    gaps jsonb;
-    new_gaps jsonb := '[]';
-    departed jsonb := '[]';
-    home jsonb := to_jsonb('postrider.relay'::regclass::oid);
-    restored boolean := false;
-    wal_end pg_lsn := '0/0';
-    followed_xid bigint;
+    baseline record;
+    observed record;
+    effective_mode text;
+    comparison record;
+    findings record;
+    outcome record;
 begin
-    select coalesce(publication_name, (select pubname::text from pg_publication where oid = publication_oid::oid), publication)
-            as publication,
-        source, coverage, coalesce(confirmed_xid::text::bigint, 0) as checkpoint, postrider.recorded_gaps(slot) as gaps
+    -- The first read and the first write of postrider.relay must stay in this function. Earlier releases explain a missing
+    -- privilege only if the error comes from a function that they know.
+    select slot, source, coverage, postrider.recorded_gaps(slot) as gaps,
+        coalesce(confirmed_xid::text::bigint, 0) as checkpoint_xid,
+        case when source <> 'polling' then coalesce(publication_name,
+            (select pubname::text from pg_publication where oid = publication_oid::oid), publication) end as publication,
+        (select c.system_identifier::text from pg_control_system() c) as this_cluster,
+        'postrider.relay'::regclass::oid as this_home
     into relay from postrider.relay where slot = slot_name;
     if not found then
         return null;
     end if;
-    gaps := relay.gaps;
-    if relay.source = 'polling' then
-        relay.publication := null;
-        -- Triggers and pending events survive a dump and restore. Recorded OIDs and transaction IDs do not.
-        restored := (relay.coverage ->> 'cluster' <> this_cluster or relay.coverage -> 'home' <> home) is true;
-    end if;
-    if restored then
-        gaps := case when gaps = '[]' then gaps else '[{"cause": "trigger_changed", "from": 0}]' end;
-    elsif relay.coverage ->> 'cluster' = this_cluster then
-        recorded := relay.coverage -> 'relations';
-        former := relay.coverage -> 'former';
-    end if;
-    tables := coalesce(tables, array(select distinct value ->> 'table' from jsonb_each(recorded)));
-    observed := postrider.observe_source(slot_name, relay.publication, tables, recorded);
-    is_foreign := recorded is null;
-    entries := postrider.review_unread_tables(coalesce(relay.coverage -> 'tables', '{}'), is_foreign);
-    -- The listed tables that the relay has not been reading. Their gaps begin where it stopped, and not at their first rows.
-    select coalesce(jsonb_object_agg(e.key, root::bigint), '{}'),
-        jsonb_path_query_array(coalesce(jsonb_agg(postrider.unread_gaps(observed -> root::text ->> 'table', e.value,
-            least((e.value ->> 'unread_from')::bigint, (e.value ->> 'existing_from')::bigint))), '[]'), 'strict $[*][*]')
-    into resumed, resumed_gaps
-    from (select * from jsonb_each(entries) where value ?| '{unread_from, existing_from}' offset 0) e,
-        coalesce(postrider.find_table(e.key), (e.value ->> 'root')::oid) root
-    where observed ? root::text;
-    -- The relay that has the slot would continue to pass over their rows.
-    if mode = 'record' and resumed <> '{}' and relay.source = 'wal'
-            and exists (select from pg_replication_slots s where s.slot_name = check_coverage.slot_name and s.active) then
-        mode := 'read';
-    end if;
-    if relay.source = 'polling' then
-        unlisted := array(select distinct value ->> 'table' from jsonb_each(relay.coverage -> 'relations')
-            where value ->> 'table' <> all (tables) and (restored or not observed ? (value ->> 'root')));
-    end if;
-    if unlisted <> '{}' then
-        with compared as materialized (
-            select key, value, observed ? key or value ? 'problem' or case when value is distinct from recorded -> key
-                and not restored then postrider.gap_cause(key::oid, value, recorded) end is not null as is_unproven
-            from jsonb_each(postrider.observe_source(slot_name, null, unlisted, recorded)))
-        select coalesce(jsonb_object_agg(key, value), '{}') into still_captured from compared
-        where value -> 'root' not in (select value -> 'root' from compared where is_unproven);
-    end if;
-    updated := still_captured || observed;
-    if updated is distinct from recorded or observed @? '$.*.problem' then
-        -- The checkpoint only advances after a successful check, so coverage is proven up to it.
-        with compared as materialized (
-            select key, value, postrider.gap_cause(key::oid, value, coalesce(recorded, observed)) as cause
-            from jsonb_each(observed) where (value is distinct from recorded -> key or value ? 'problem')
-                and value ->> 'root' not in (select r.value from jsonb_each_text(resumed) r))
-        select coalesce(jsonb_agg(jsonb_build_object('relation', key::bigint, 'table', value -> 'table', 'cause', cause,
-            'from', case when recorded ? key then relay.checkpoint else 0 end)), '[]')
-        into new_gaps from compared where cause is not null;
-        new_gaps := new_gaps || resumed_gaps;
-        if mode <> 'stream' then
-            select coalesce(jsonb_object_agg(key, value), '{}') || observed into updated from jsonb_each(recorded)
-            where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
-            if restored then
-                updated := still_captured || updated;
-            end if;
-        end if;
-        -- The relay with the lease finds a renamed table through its recorded name, so only that relay may change the name.
-        if mode = 'record' and relay.source = 'polling' then
-            select updated || coalesce(jsonb_object_agg(key, value || jsonb_build_object('table', root -> 'table')), '{}')
-            into updated from jsonb_each(observed), jsonb_extract_path(recorded, value ->> 'root') root
-            where case when root -> 'root' = value -> 'root' and root ->> 'table' <> all (tables)
-                then postrider.polling_status(slot_name) -> 'leased' = 'true' end;
-        end if;
-        -- The slot may still hold events of a table or partition that has left the outbox.
-        if relay.source = 'wal' then
-            -- In this order, every transaction below the ID has ended before the position.
-            followed_xid := pg_snapshot_xmin(pg_current_snapshot())::text::bigint;
-            wal_end := pg_current_wal_insert_lsn();
-        end if;
-        if mode <> 'read' then
-            entries := postrider.mark_unread_tables(slot_name, relay.publication, entries, relay.coverage -> 'relations',
-                updated, is_foreign, relay.checkpoint, followed_xid);
-        end if;
-        select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'table', value -> 'table',
-            'until', wal_end, 'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)), '[]')
-        into departed from jsonb_each(recorded)
-        where not updated ? key or (value ->> 'root' = key and updated -> key ->> 'root' <> key);
-        if departed <> '[]' then
-            new_gaps := new_gaps || postrider.departed_gaps(slot_name, relay.publication,
-                tables || array(select value ->> 'table' from jsonb_each(still_captured)), recorded, updated, relay.checkpoint);
-        end if;
-        if relay.source = 'polling' then
-            -- Changing a trigger waits for the table's writers. They may have higher IDs than this transaction.
-            select coalesce(jsonb_agg(jsonb_build_object('to', pg_snapshot_xmax(pg_current_snapshot())::text::bigint)
-                || case when g ->> 'cause' = 'publication_changed' or recorded ? (g ->> 'relation')
-                then g || '{"cause": "trigger_changed"}' else g end), '[]')
-            into new_gaps from jsonb_array_elements(new_gaps) g;
-        end if;
-    end if;
-    -- A gap of all tables includes those that have left the outbox since it began.
-    if gaps <> '[]' then
-        select new_gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', f -> 'oid', 'table', f -> 'table')), '[]')
-        into new_gaps from jsonb_array_elements(gaps) g,
-            jsonb_array_elements(departed || case when g ? 'at' then '[]' else former end) f
-        where not g ? 'relation' and g -> 'from' <= f -> 'xid' and exists (select from pg_class where oid = (f ->> 'oid')::oid);
-    end if;
-    if mode <> 'read' then
-        select entries || coalesce(jsonb_object_agg(key, (entries -> key) - '{root, unread_from, existing_from, is_written}'::text[]), '{}')
-        into entries from jsonb_object_keys(resumed) key;
-    end if;
-    if mode <> 'read' and (updated is distinct from recorded or gaps @? '$[*] ? (!exists(@.at))'
-            or entries <> coalesce(relay.coverage -> 'tables', '{}')) then
-        -- A relation that leaves for the second time is followed up to the later position.
-        select coalesce(jsonb_agg(f), '[]') || departed into former from jsonb_array_elements(former) f
-        where not departed @> jsonb_build_array(jsonb_build_object('oid', f -> 'oid'))
-            and ((f ->> 'xid')::bigint >= relay.checkpoint or relay.source = 'wal' and not exists (
-                select from pg_replication_slots s
-                where s.slot_name = check_coverage.slot_name and s.restart_lsn > (f ->> 'until')::pg_lsn));
-        -- This assigns the transaction ID that ends the new gaps, so it must come after the observation.
+    baseline := postrider.coverage_baseline(relay.source, relay.coverage, relay.gaps, relay.this_cluster, relay.this_home);
+
+    observed := postrider.observe_tables(relay, baseline, tables);
+    -- A table must not be recorded as resumed while the relay that has the slot still passes over its rows.
+    effective_mode := case when mode = 'record' and observed.resumed <> '{}' and relay.source = 'wal'
+        and postrider.is_slot_active(slot_name) then 'read' else mode end;
+
+    comparison := postrider.compare_coverage(baseline.relations, observed.relations, observed.tables, observed.resumed,
+        observed.still_captured, relay.checkpoint_xid, effective_mode);
+    findings := postrider.find_gaps(relay, baseline, observed, comparison);
+    outcome := postrider.coverage_outcome(relay, baseline, observed, comparison, findings, effective_mode);
+
+    if outcome.must_store then
+        -- This locks the row. It also assigns the transaction ID that ends the new gaps, so no earlier step may write.
         update postrider.relay r set coverage = r.coverage
         where r.slot = slot_name and r.coverage is not distinct from relay.coverage;
         if not found then
             raise serialization_failure using message = 'another session recorded the coverage at the same time';
         end if;
-        if restored then
-            update postrider.relay set system_identifier = this_cluster, confirmed_xid = null where slot = slot_name;
-        else
-            gaps := postrider.recorded_gaps(slot_name);
-        end if;
-        perform postrider.store_gaps(slot_name, gaps || new_gaps);
-        update postrider.relay
-        set coverage = coalesce(coverage, '{}')
-            || jsonb_build_object('cluster', this_cluster, 'home', home, 'relations', updated, 'former', former,
-                'tables', entries)
-        where slot = slot_name;
-        gaps := postrider.recorded_gaps(slot_name);
-    else
-        gaps := gaps || new_gaps;
+        outcome.gaps := postrider.store_coverage(relay, baseline, findings, outcome);
     end if;
-    -- A recovery copies the listed tables, and those that a gap names. A gap of all tables must therefore name the others.
-    select gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table')), '[]')
-    into gaps from jsonb_array_elements(gaps) g, jsonb_each(updated) e
-    where not g ? 'relation' and not observed ? e.key and exists (select from pg_class where oid = e.key::oid);
-    select coalesce(jsonb_agg(g), '[]') into growing_gaps
-    from (select * from jsonb_each(entries)
-            where value ? 'unread_from' and value ->> 'state' <> 'removed' and not resumed ? key offset 0) e,
-        jsonb_array_elements(postrider.unread_gaps(e.key, e.value, (e.value ->> 'unread_from')::bigint)) g;
-    -- Earlier releases know only "gaps". They would send a growing gap's rows with any recovery, and never start one by
-    -- themselves while it is open. They therefore see it only while the slot is being read and there is nothing to recover.
-    if gaps = '[]' and growing_gaps <> '[]'
-            and exists (select from pg_replication_slots s where s.slot_name = check_coverage.slot_name and s.active) then
-        select jsonb_agg(g || '{"is_growing": true}') into gaps from jsonb_array_elements(growing_gaps) g;
-    end if;
-    return jsonb_build_object(
-        'source', relay.source,
-        'recorded', recorded is not null or mode <> 'read',
-        'changed', mode = 'read'
-            and (still_captured || observed is distinct from recorded or relay.gaps @? '$[*] ? (!exists(@.at))'
-                or entries <> coalesce(relay.coverage -> 'tables', '{}')),
-        'former', former,
-        'tables', (select coalesce(jsonb_object_agg(key, value), '{}') from jsonb_each(entries)
-            where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (tables)),
-        'mapping', relay.coverage -> 'mapping',
-        'added', coalesce(relay.coverage -> 'added', '{}'),
-        'gaps', (select coalesce(jsonb_agg(g || jsonb_build_object('name',
-                (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid))), '[]')
-            from jsonb_array_elements(gaps) g),
-        'growing_gaps', (select coalesce(jsonb_agg(g || jsonb_build_object('name',
-                (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid))), '[]')
-            from jsonb_array_elements(growing_gaps) g),
-        'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
-                'table', value -> 'table', 'name', key::oid::regclass::text, 'problem', value -> 'problem')), '[]')
-            from jsonb_each(observed)),
-        'other_exclusions', case when observed @? '$.*.problem' then (
-            select case when bool_or(ours) then coalesce(jsonb_agg(name order by name) filter (where not ours), '[]') end
-            from (select r.prrelid::regclass::text, exists (select from jsonb_object_keys(observed) o
-                    where r.prrelid in (o::oid, pg_partition_root(o::oid)))
-                from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
-                where p.pubname = relay.publication and to_jsonb(r) -> 'prexcept' = 'true') e (name, ours)) end,
-        'children', (select coalesce(jsonb_agg(i.inhrelid::regclass::text order by i.inhrelid), '[]')
-            from jsonb_object_keys(observed) parent join pg_inherits i on i.inhparent = parent::oid
-            where not observed ? i.inhrelid::text and not i.inhdetachpending
-                and not (select relispartition from pg_class where oid = i.inhrelid)));
+    return postrider.report_coverage(relay, baseline, observed, outcome, effective_mode);
 end
 $$;
 comment on function postrider.check_coverage is
     'Internal: checks that every row of a slot''s outbox tables has reached the relay, and reports or records the gaps.';
+
+create or replace function postrider.coverage_baseline(source text, coverage jsonb, stored_gaps jsonb, this_cluster text,
+    this_home oid,
+    out relations jsonb,        -- the recorded observation, or null if there is none whose OIDs are valid here
+    out former jsonb,           -- "former" in the record
+    out life_cycles jsonb,      -- "tables" in the record
+    out gaps jsonb,             -- the gaps that were open before this check
+    out is_restored boolean)    -- whether this is the record of a polling relay, and was restored from a dump
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
+begin
+    former := '[]';
+    life_cycles := coalesce(coverage -> 'tables', '{}');
+    gaps := stored_gaps;
+    is_restored := source = 'polling'
+        and (coverage ->> 'cluster' <> this_cluster or coverage -> 'home' <> to_jsonb(this_home)) is true;
+    if is_restored then
+        -- Triggers and pending events survive a dump and restore, so it opens no gap. Recorded OIDs and transaction IDs do
+        -- not, so a gap that was already open may now concern any row.
+        if stored_gaps <> '[]' then
+            gaps := '[{"cause": "trigger_changed", "from": 0}]';
+        end if;
+    elsif coverage ->> 'cluster' = this_cluster then
+        relations := coverage -> 'relations';
+        former := coverage -> 'former';
+    end if;
+end
+$$;
+comment on function postrider.coverage_baseline is
+    'Internal: returns the parts of the last check''s record that are valid in this database.';
+
+create or replace function postrider.observe_tables(relay record, baseline record, given_tables text[],
+    out tables text[],          -- the names of the listed tables, which are the ones to check
+    out relations jsonb,        -- the observation of those tables
+    out life_cycles jsonb,      -- the recorded life cycles, after review_unread_tables
+    out resumed jsonb,          -- {name: OID} for the listed tables that the relay has not been reading
+    out resumed_gaps jsonb,     -- their gaps, which begin where the relay stopped and not at their first rows
+    out still_captured jsonb)   -- with polling, the observation of the unlisted tables that the relay still reads
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    tables := given_tables;
+    if tables is null then
+        tables := array(select distinct value ->> 'table' from jsonb_each(baseline.relations));
+    end if;
+    relations := postrider.observe_source(relay.slot, relay.publication, tables, baseline.relations);
+    life_cycles := postrider.review_unread_tables(baseline.life_cycles, is_foreign => baseline.relations is null);
+
+    resumed := '{}';
+    resumed_gaps := '[]';
+    if life_cycles @? '$.*.unread_from' or life_cycles @? '$.*.existing_from' then
+        select coalesce(jsonb_object_agg(e.key, root::bigint), '{}'),
+            jsonb_path_query_array(coalesce(jsonb_agg(postrider.unread_gaps(relations -> root::text ->> 'table', e.value,
+                least((e.value ->> 'unread_from')::bigint, (e.value ->> 'existing_from')::bigint))), '[]'), 'strict $[*][*]')
+        into resumed, resumed_gaps
+        from (select * from jsonb_each(life_cycles) where value ?| '{unread_from, existing_from}' offset 0) e,
+            coalesce(postrider.find_table(e.key), (e.value ->> 'root')::oid) root
+        where relations ? root::text;
+    end if;
+
+    still_captured := '{}';
+    if relay.source = 'polling' then
+        still_captured := postrider.observe_still_captured(relay, baseline, tables, relations);
+    end if;
+end
+$$;
+comment on function postrider.observe_tables is 'Internal: returns the present state of a relay''s outbox tables.';
+
+create or replace function postrider.is_slot_active(slot text) returns boolean
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    return exists (select from pg_replication_slots where slot_name = slot and active);
+end
+$$;
+comment on function postrider.is_slot_active is 'Internal: returns true if a session is reading the replication slot.';
+
+-- "recorded" and "observed" are observations. observe_tables describes the next three parameters.
+create or replace function postrider.compare_coverage(recorded jsonb, observed jsonb, tables text[], resumed jsonb,
+    still_captured jsonb, checkpoint_xid bigint, mode text,
+    out is_intact boolean,      -- whether everything is as recorded and has no problem, which proves coverage
+    out suspects jsonb,         -- {relation, table, from} for each observed relation that may have a gap
+    out departed jsonb,         -- {oid, table} for each relation that has left the outbox, or has become a partition of it
+    out relations jsonb)        -- the observation to record
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
+begin
+    relations := still_captured || observed;
+    is_intact := relations is not distinct from recorded and not observed @? '$.*.problem';
+    if is_intact then
+        suspects := '[]';
+        departed := '[]';
+        return;
+    end if;
+
+    -- The checkpoint only advances after a successful check, so a recorded relation is covered up to it. A resumed table is
+    -- left out, because its gaps are already known.
+    select coalesce(jsonb_agg(jsonb_build_object('relation', key::bigint, 'table', value -> 'table',
+        'from', case when recorded ? key then checkpoint_xid else 0 end)), '[]')
+    into suspects from jsonb_each(observed)
+    where (value is distinct from recorded -> key or value ? 'problem')
+        and value ->> 'root' not in (select r.value from jsonb_each_text(resumed) r);
+
+    -- Only the mode 'stream' removes unlisted tables. The others keep them as they were recorded.
+    if mode <> 'stream' and recorded is not null then
+        select coalesce(jsonb_object_agg(key, value), '{}') || observed into relations from jsonb_each(recorded)
+        where value ->> 'table' <> all (tables) and not observed ? (value ->> 'root');
+    end if;
+
+    select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'table', value -> 'table')), '[]')
+    into departed from jsonb_each(recorded)
+    where not relations ? key or (value ->> 'root' = key and relations -> key ->> 'root' <> key);
+end
+$$;
+comment on function postrider.compare_coverage is
+    'Internal: compares two observations, and returns the relations that may have a gap. It reads only its arguments.';
+
+-- A check finds a new gap for the four reasons that are numbered below. The loss of a slot, or of a polling relay's pending
+-- events, is recorded by the code that notices it, and reaches the check as an open gap in baseline.gaps.
+create or replace function postrider.find_gaps(relay record, baseline record, observed record, comparison record,
+    out new_gaps jsonb,
+    out new_former jsonb,       -- the departed relations, as entries of "former" in the record
+    out followed_xid bigint)    -- with the WAL, the relay will still read their events from transactions below this ID
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    followed_lsn pg_lsn := '0/0';
+begin
+    new_gaps := '[]';
+    new_former := '[]';
+    if not comparison.is_intact then
+        -- 1. A relation is new, has changed or has a problem, and gap_cause cannot prove that harmless. Without a record, the
+        -- observation is compared with itself, so that only a problem counts.
+        with examined as materialized (
+            select suspect, postrider.gap_cause((suspect ->> 'relation')::oid, observed.relations -> (suspect ->> 'relation'),
+                coalesce(baseline.relations, observed.relations)) as cause
+            from jsonb_array_elements(comparison.suspects) suspect)
+        select coalesce(jsonb_agg(suspect || jsonb_build_object('cause', cause)), '[]')
+        into new_gaps from examined where cause is not null;
+
+        -- 2. A table is listed again, and may have been written while the relay did not read it.
+        new_gaps := new_gaps || observed.resumed_gaps;
+
+        -- 3. A relation has left the outbox, and had lost coverage before that. The slot may still hold its events, so the
+        -- relay follows it up to the present position, which must be read before the relation is examined.
+        if relay.source = 'wal' then
+            -- In this order, every transaction below the ID has ended before the position.
+            followed_xid := pg_snapshot_xmin(pg_current_snapshot())::text::bigint;
+            followed_lsn := pg_current_wal_insert_lsn();
+        end if;
+        if comparison.departed <> '[]' then
+            select jsonb_agg(d || jsonb_build_object('until', followed_lsn,
+                'xid', pg_snapshot_xmax(pg_current_snapshot())::text::bigint))
+            into new_former from jsonb_array_elements(comparison.departed) d;
+            new_gaps := new_gaps || postrider.departed_gaps(relay.slot, relay.publication,
+                observed.tables || array(select value ->> 'table' from jsonb_each(observed.still_captured)),
+                baseline.relations, comparison.relations, relay.checkpoint_xid);
+        end if;
+
+        if relay.source = 'polling' then
+            new_gaps := postrider.as_polling_gaps(new_gaps, baseline.relations,
+                next_xid => pg_snapshot_xmax(pg_current_snapshot())::text::bigint);
+        end if;
+    end if;
+
+    -- 4. A gap of all tables is open, and a relation has left the outbox since it began. The relation gets a copy of that
+    -- gap. If the gap has "at", the check that stored it has made the copies for the relations that had left by then.
+    if baseline.gaps <> '[]' then
+        select new_gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', f -> 'oid', 'table', f -> 'table')), '[]')
+        into new_gaps from jsonb_array_elements(baseline.gaps) g,
+            jsonb_array_elements(new_former || case when g ? 'at' then '[]' else baseline.former end) f
+        where not g ? 'relation' and g -> 'from' <= f -> 'xid' and exists (select from pg_class where oid = (f ->> 'oid')::oid);
+    end if;
+end
+$$;
+comment on function postrider.find_gaps is 'Internal: returns the new gaps that follow from a comparison of the coverage.';
+
+-- New gaps are stored together with the record, and only if that is outdated. A lasting problem is therefore reported by
+-- every check, but its gap is stored when the problem appears, and extended when it ends.
+create or replace function postrider.coverage_outcome(relay record, baseline record, observed record, comparison record,
+    findings record, mode text,
+    out must_store boolean,
+    out relations jsonb,        -- this and the following parameters are the new values for those of coverage_baseline
+    out former jsonb,
+    out life_cycles jsonb,
+    out gaps jsonb)
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    must_store := false;
+    relations := comparison.relations;
+    former := baseline.former;
+    life_cycles := observed.life_cycles;
+    gaps := baseline.gaps || findings.new_gaps;
+    if mode = 'read' or mode is null then
+        return;
+    end if;
+
+    if relay.source = 'polling' and mode = 'record' and not comparison.is_intact then
+        relations := relations || postrider.keep_leased_names(relay, baseline, observed);
+    end if;
+    -- The life cycles record which tables the relay stops reading, and which it resumes. Without a valid record, the comparison
+    -- cannot tell whether a table has left.
+    if comparison.departed <> '[]' or baseline.relations is null then
+        life_cycles := postrider.mark_unread_tables(relay.slot, relay.publication, life_cycles,
+            before => relay.coverage -> 'relations', after => relations, is_foreign => baseline.relations is null,
+            checkpoint_xid => relay.checkpoint_xid, followed_xid => findings.followed_xid);
+    end if;
+    if observed.resumed <> '{}' then
+        select life_cycles
+            || jsonb_object_agg(key, (life_cycles -> key) - '{root, unread_from, existing_from, is_written}'::text[])
+        into life_cycles from jsonb_object_keys(observed.resumed) key;
+    end if;
+
+    must_store := postrider.is_record_outdated(baseline, relations, life_cycles);
+    if must_store then
+        -- A former relation is forgotten once the checkpoint and the slot have passed it. One that leaves for the second time
+        -- is followed up to the later position.
+        select coalesce(jsonb_agg(f), '[]') || findings.new_former into former from jsonb_array_elements(baseline.former) f
+        where not findings.new_former @> jsonb_build_array(jsonb_build_object('oid', f -> 'oid'))
+            and ((f ->> 'xid')::bigint >= relay.checkpoint_xid or relay.source = 'wal' and not exists (
+                select from pg_replication_slots s where s.slot_name = relay.slot and s.restart_lsn > (f ->> 'until')::pg_lsn));
+    end if;
+end
+$$;
+comment on function postrider.coverage_outcome is
+    'Internal: returns the record and the gaps that result from a check, and whether they must be stored.';
+
+-- A gap without "at" is not in gap_details yet. It comes from a replaced slot (recorded_gaps) or from a restore.
+create or replace function postrider.is_record_outdated(baseline record, relations jsonb, life_cycles jsonb) returns boolean
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
+begin
+    return relations is distinct from baseline.relations
+        or life_cycles <> baseline.life_cycles
+        or baseline.gaps @? '$[*] ? (!exists(@.at))';
+end
+$$;
+comment on function postrider.is_record_outdated is
+    'Internal: returns true if the record of the last check differs from the given state, or lacks the details of a gap.';
+
+-- The caller must hold the lock on the slot's row.
+create or replace function postrider.store_coverage(relay record, baseline record, findings record, outcome record)
+returns jsonb language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    open_gaps jsonb;
+begin
+    if baseline.is_restored then
+        update postrider.relay r set system_identifier = relay.this_cluster, confirmed_xid = null where r.slot = relay.slot;
+        open_gaps := baseline.gaps;
+    else
+        -- Another session may have opened or closed a gap before the row was locked.
+        open_gaps := postrider.recorded_gaps(relay.slot);
+    end if;
+    perform postrider.store_gaps(relay.slot, open_gaps || findings.new_gaps);
+    update postrider.relay r
+    set coverage = coalesce(r.coverage, '{}') || jsonb_build_object('cluster', relay.this_cluster, 'home', relay.this_home,
+        'relations', outcome.relations, 'former', outcome.former, 'tables', outcome.life_cycles)
+    where r.slot = relay.slot;
+    return postrider.recorded_gaps(relay.slot);
+end
+$$;
+comment on function postrider.store_coverage is
+    'Internal: stores the record and the new gaps of a check, and returns all stored gaps.';
+
+create or replace function postrider.report_coverage(relay record, baseline record, observed record, outcome record, mode text)
+returns jsonb language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    gaps jsonb := outcome.gaps;
+    growing_gaps jsonb := '[]';
+begin
+    -- A recovery copies the listed tables, and those that a gap names. A gap of all tables must therefore name the others.
+    if gaps <> '[]' then
+        select gaps || coalesce(jsonb_agg(g || jsonb_build_object('relation', e.key::bigint, 'table', e.value -> 'table')), '[]')
+        into gaps from jsonb_array_elements(gaps) g, jsonb_each(outcome.relations) e
+        where not g ? 'relation' and not observed.relations ? e.key and exists (select from pg_class where oid = e.key::oid);
+    end if;
+
+    if outcome.life_cycles @? '$.*.unread_from' then
+        select coalesce(jsonb_agg(g), '[]') into growing_gaps
+        from (select * from jsonb_each(outcome.life_cycles)
+                where value ? 'unread_from' and value ->> 'state' <> 'removed' and not observed.resumed ? key offset 0) e,
+            jsonb_array_elements(postrider.unread_gaps(e.key, e.value, (e.value ->> 'unread_from')::bigint)) g;
+    end if;
+    -- Earlier releases know only "gaps". They would send a growing gap's rows with any recovery, and never start one by
+    -- themselves while it is open. They therefore see it only while the slot is being read and there is nothing to recover.
+    if gaps = '[]' and growing_gaps <> '[]' and postrider.is_slot_active(relay.slot) then
+        select jsonb_agg(g || '{"is_growing": true}') into gaps from jsonb_array_elements(growing_gaps) g;
+    end if;
+
+    return jsonb_build_object(
+        'source', relay.source,
+        'recorded', baseline.relations is not null or mode <> 'read',
+        'changed', mode = 'read'
+            and postrider.is_record_outdated(baseline, observed.still_captured || observed.relations, observed.life_cycles),
+        'former', outcome.former,
+        'tables', (select coalesce(jsonb_object_agg(key, value), '{}') from jsonb_each(outcome.life_cycles)
+            where value ->> 'state' <> 'active' or value ? 'unread_from' or key <> all (observed.tables)),
+        'mapping', relay.coverage -> 'mapping',
+        'added', coalesce(relay.coverage -> 'added', '{}'),
+        'gaps', postrider.named_gaps(gaps),
+        'growing_gaps', postrider.named_gaps(growing_gaps),
+        'relations', (select coalesce(jsonb_agg(jsonb_build_object('oid', key::bigint, 'root', value ->> 'root' = key,
+                'table', value -> 'table', 'name', key::oid::regclass::text, 'problem', value -> 'problem')), '[]')
+            from jsonb_each(observed.relations)),
+        'other_exclusions', case when observed.relations @? '$.*.problem'
+            then postrider.other_exclusions(relay.publication, observed.relations) end,
+        'children', (select coalesce(jsonb_agg(i.inhrelid::regclass::text order by i.inhrelid), '[]')
+            from jsonb_object_keys(observed.relations) parent join pg_inherits i on i.inhparent = parent::oid
+            where not observed.relations ? i.inhrelid::text and not i.inhdetachpending
+                and not (select relispartition from pg_class where oid = i.inhrelid)));
+end
+$$;
+comment on function postrider.report_coverage is 'Internal: builds the result of check_coverage.';
+
+-- This function and the next are STABLE, so that they share the snapshot of the statement that builds the report.
+create or replace function postrider.named_gaps(gaps jsonb) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    if gaps = '[]' then
+        return gaps;
+    end if;
+    return (select jsonb_agg(g || jsonb_build_object('name',
+            (select oid::regclass::text from pg_class where oid = (g ->> 'relation')::oid)))
+        from jsonb_array_elements(gaps) g);
+end
+$$;
+comment on function postrider.named_gaps is 'Internal: adds the current name of its relation to each gap.';
+
+create or replace function postrider.other_exclusions(publication text, observed jsonb) returns jsonb
+language plpgsql stable set search_path = pg_catalog, pg_temp as $$
+begin
+    return (
+        select case when bool_or(ours) then coalesce(jsonb_agg(name order by name) filter (where not ours), '[]') end
+        from (select r.prrelid::regclass::text, exists (select from jsonb_object_keys(observed) o
+                where r.prrelid in (o::oid, pg_partition_root(o::oid)))
+            from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+            where p.pubname = publication and to_jsonb(r) -> 'prexcept' = 'true') e (name, ours));
+end
+$$;
+comment on function postrider.other_exclusions is
+    'Internal: if the publication''s EXCEPT list has an observed table, returns the other tables in that list.';
+
+-- The parts of the check that only polling needs
+
+-- A polling relay reads a table for as long as it has its trigger, even if it is no longer listed. The result includes such
+-- a table only if the coverage of all its partitions is proven.
+create or replace function postrider.observe_still_captured(relay record, baseline record, tables text[], listed_relations jsonb)
+returns jsonb language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    unlisted text[] := array(
+        select distinct value ->> 'table' from jsonb_each(relay.coverage -> 'relations')
+        where value ->> 'table' <> all (tables) and (baseline.is_restored or not listed_relations ? (value ->> 'root')));
+begin
+    if unlisted = '{}' then
+        return '{}';
+    end if;
+    return (
+        with examined as materialized (
+            select key, value, case
+                when listed_relations ? key or value ? 'problem' then false
+                when baseline.is_restored or value = baseline.relations -> key then true
+                else postrider.gap_cause(key::oid, value, baseline.relations) is null end as is_proven
+            from jsonb_each(postrider.observe_source(relay.slot, null, unlisted, baseline.relations)))
+        select coalesce(jsonb_object_agg(key, value), '{}') from examined
+        where value -> 'root' not in (select value -> 'root' from examined where not is_proven));
+end
+$$;
+comment on function postrider.observe_still_captured is
+    'Internal: returns the observation of the recorded tables that are not listed, but still have intact triggers.';
+
+-- Changing a trigger waits for the table's writers. They may have higher IDs than this transaction, so the gaps end at
+-- "next_xid" instead of this transaction's ID.
+create or replace function postrider.as_polling_gaps(gaps jsonb, recorded jsonb, next_xid bigint) returns jsonb
+language plpgsql immutable set search_path = pg_catalog, pg_temp as $$
+begin
+    return (select coalesce(jsonb_agg(jsonb_build_object('to', next_xid) || case
+            when g ->> 'cause' = 'publication_changed' or recorded ? (g ->> 'relation') then g || '{"cause": "trigger_changed"}'
+            else g end), '[]')
+        from jsonb_array_elements(gaps) g);
+end
+$$;
+comment on function postrider.as_polling_gaps is 'Internal: gives new gaps the end and the cause that they have with polling.';
+
+-- The relay with the lease finds a renamed table through its recorded name, so only that relay may change the name.
+create or replace function postrider.keep_leased_names(relay record, baseline record, observed record) returns jsonb
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    return (select coalesce(jsonb_object_agg(key, value || jsonb_build_object('table', root -> 'table')), '{}')
+        from jsonb_each(observed.relations), jsonb_extract_path(baseline.relations, value ->> 'root') root
+        where case when root -> 'root' = value -> 'root' and root ->> 'table' <> all (observed.tables)
+            then postrider.polling_status(relay.slot) -> 'leased' = 'true' end);
+end
+$$;
+comment on function postrider.keep_leased_names is
+    'Internal: while a relay has the lease, returns the observation of the renamed tables under their recorded names.';
+
+-- Stored positions and delivered rows
 
 -- The value changes with the cluster, when the slot is recorded again, and when a relay of an earlier release starts. Those
 -- releases do not know postrider.acknowledgement, but they all change delivered_lsn.
@@ -1037,7 +1281,10 @@ grant execute on function postrider.full_xid, postrider.observe_coverage, postri
     postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,
     postrider.position_origin, postrider.stored_position, postrider.store_position, postrider.find_table,
     postrider.table_tree, postrider.was_written, postrider.unread_gaps, postrider.review_unread_tables,
-    postrider.mark_unread_tables to public;
+    postrider.mark_unread_tables, postrider.coverage_baseline, postrider.observe_tables, postrider.is_slot_active,
+    postrider.compare_coverage, postrider.find_gaps, postrider.coverage_outcome, postrider.is_record_outdated,
+    postrider.store_coverage, postrider.report_coverage, postrider.named_gaps, postrider.other_exclusions,
+    postrider.observe_still_captured, postrider.as_polling_gaps, postrider.keep_leased_names to public;
 
 -- The statements end here.
     execute list_own_objects into own_after;
