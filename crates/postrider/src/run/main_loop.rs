@@ -7,13 +7,14 @@ mod acknowledge;
 mod broker_probe;
 mod handover;
 mod readiness;
+mod session;
 mod standby_probe;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::OptionFuture;
-use postrider_postgres::{Error, FatalProblem};
+use postrider_postgres::{Error, FatalProblem, RelayTarget};
 use postrider_rabbitmq::{Event, Publisher, State};
 use postrider_relay::quarantine::task::{TaskId, TaskResult};
 use postrider_relay::{Frame, Now, Options, Output, Relay};
@@ -21,10 +22,8 @@ use tracing::{info, warn};
 
 use super::log_messages;
 use super::maintenance::Maintenance;
-use super::marking::receipt_writer::ReceiptWriter;
 use super::marking::route_guard::RouteGuard;
-use super::quarantine_worker::QuarantineWorker;
-use super::source::{EventSource, IdScope, NoSession, SourceEvent};
+use super::source::{EventSource, NoSession, SourceEvent};
 use crate::config::{Config, ConfigError, build};
 use crate::health::{HealthState, NotReady, SlotFigures, Source};
 use crate::metrics::{Metrics, Side};
@@ -33,6 +32,7 @@ use crate::signals::Signals;
 use crate::traces::Traces;
 use handover::Handover;
 use readiness::PUBLISH_EVERY;
+use session::{OpenSession, SessionEvent, SessionState};
 use standby_probe::StandbyProbe;
 
 /// The exit code after a second signal.
@@ -56,54 +56,47 @@ pub(crate) enum Exit {
     Fatal(Box<FatalProblem>),
 }
 
-#[derive(PartialEq, Eq)]
-enum SessionState {
-    Starting,
-    Open,
-    /// Open, but no more frames will arrive; see [`SourceEvent::CutOff`].
-    CutOff,
-    Closed(NoSession),
-}
-
-impl SessionState {
-    fn is_open(&self) -> bool {
-        matches!(self, Self::Open | Self::CutOff)
-    }
-}
-
 /// Owns the state machine and everything that performs I/O for it.
+///
+/// What ends with a session of the source is in [`OpenSession`]. All other fields last as long as the loop.
 pub(crate) struct MainLoop<S> {
+    settings: Settings,
     relay: Relay,
     source: S,
     session: SessionState,
-    id_scope: IdScope,
-    /// The value that the latest session has given.
-    source_identity: String,
-    /// The timeline of the transaction being read.
-    timeline: Option<u32>,
+    last_known: LastKnown,
     publisher: Publisher,
     broker: Option<State>,
-    quarantine: QuarantineWorker,
-    /// The error of the last quarantine task, if it failed.
-    quarantine_error: Option<String>,
     maintenance: Maintenance,
-    receipts: ReceiptWriter,
     route_guard: Option<RouteGuard>,
-    drops_unrouted: bool,
     standby_probe: StandbyProbe,
     handover: Handover,
     health_state: Arc<HealthState>,
     metrics: Arc<Metrics>,
     traces: Option<Traces>,
-    stalled_after: Duration,
-    drain_timeout: Duration,
     /// Set once shutdown has begun.
     drain_deadline: Option<Instant>,
-    slot: Option<SlotFigures>,
     /// The time and the readiness of the last health update.
     last_health: Option<(Instant, Result<(), NotReady>)>,
     /// The zero point of the state machine's monotonic clock.
     started: Instant,
+}
+
+/// The values from the configuration, which never change.
+struct Settings {
+    target: RelayTarget,
+    drops_unrouted: bool,
+    stalled_after: Duration,
+    drain_timeout: Duration,
+}
+
+/// What the sessions have found out for the health report and the log. Each value survives until a newer one replaces it.
+#[derive(Default)]
+struct LastKnown {
+    source_identity: String,
+    slot: Option<SlotFigures>,
+    /// The error of the last quarantine task, if it failed.
+    quarantine_error: Option<String>,
 }
 
 impl<S: EventSource> MainLoop<S> {
@@ -114,7 +107,7 @@ impl<S: EventSource> MainLoop<S> {
         health_state: Arc<HealthState>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, ConfigError> {
-        let (server, target) = (build::server(config)?, build::target(config)?);
+        let target = build::target(config)?;
         let publisher = build::publisher(config)?;
         let traces = Traces::start(&config.postgres.slot, &metrics);
         let standby_probe = StandbyProbe::start(config, source.watch().clone(), S::HANDS_OVER)?;
@@ -126,29 +119,26 @@ impl<S: EventSource> MainLoop<S> {
         options.drop_unrouted = config.quarantine.drops_unrouted;
         options.tracing = traces.is_some();
         Ok(Self {
+            settings: Settings {
+                target: target.clone(),
+                drops_unrouted: config.quarantine.drops_unrouted,
+                stalled_after: config.http.stalled_after,
+                drain_timeout: config.limits.drain_timeout,
+            },
             relay: Relay::with_options(build::relay(config), &options),
             source,
             session: SessionState::Starting,
-            id_scope: IdScope::CommitTime,
-            source_identity: String::new(),
-            timeline: None,
+            last_known: LastKnown::default(),
             publisher: Publisher::start_with_extra_lanes(publisher, config.rabbitmq.extra_lanes),
             broker: None,
-            quarantine: QuarantineWorker::new(server, target.clone()),
-            quarantine_error: None,
             standby_probe,
             handover: Handover::new(config)?,
             maintenance: Maintenance::new(config, target, Arc::clone(&health_state), &metrics),
-            receipts: ReceiptWriter::default(),
             route_guard: None,
-            drops_unrouted: config.quarantine.drops_unrouted,
             health_state,
             metrics,
             traces,
-            stalled_after: config.http.stalled_after,
-            drain_timeout: config.limits.drain_timeout,
             drain_deadline: None,
-            slot: None,
             last_health: None,
             started: Instant::now(),
         })
@@ -166,13 +156,17 @@ impl<S: EventSource> MainLoop<S> {
             if self.source.has_sent_backfill() && self.relay.prepare_session_end() {
                 self.source.finish_backfill();
             }
-            let caught_up = self.session == SessionState::CutOff && self.relay.caught_up();
+            let session = self.session.as_open();
+            let caught_up = session.is_some_and(|session| session.is_cut_off) && self.relay.caught_up();
             if let Some(deadline) = self.drain_deadline
                 && (caught_up || self.relay.drained() || Instant::now() >= deadline)
             {
                 return Box::pin(self.close(deadline)).await;
             }
-            if caught_up && self.receipts.gate.is_idle() && self.source.on_caught_up() {
+            if caught_up
+                && session.is_some_and(|session| session.receipts.gate.is_idle())
+                && self.source.on_caught_up()
+            {
                 self.end_session(SessionState::Starting);
             }
             if yielded_at.elapsed() >= YIELD_EVERY {
@@ -192,8 +186,8 @@ impl<S: EventSource> MainLoop<S> {
 
     async fn handle_next_input(&mut self, signals: &mut Signals) -> Result<(), Box<FatalProblem>> {
         self.route_guard.as_ref().map_or(Ok(()), RouteGuard::check)?;
-        let is_prepared = self.receipts.is_prepared();
-        let accepting = is_prepared && self.receipts.gate.has_room() && self.relay.accepting();
+        let accepting =
+            self.session.as_open().is_none_or(OpenSession::accepts_frames) && self.relay.accepting();
         let deadlines = [self.relay.deadline().map(|mono| self.started + mono), self.drain_deadline];
         let deadline = deadlines.into_iter().flatten().fold(Instant::now() + PUBLISH_EVERY, Instant::min);
         let competes = self.update_standby_probe();
@@ -202,11 +196,11 @@ impl<S: EventSource> MainLoop<S> {
             biased;
             name = signals.next() => self.on_signal(name),
             event = self.publisher.next() => self.on_broker_event(event),
-            written = self.receipts.next() => self.on_receipts_written(written),
-            (id, result) = self.quarantine.next(), if is_prepared => self.on_task_result(id, result)?,
-            why = self.handover.due() => self.hand_over(&why),
-            // At a connection limit, the receipt writer must get its connection first.
-            never = self.maintenance.run(), if is_prepared => match never {},
+            event = self.session.next() => match event {
+                SessionEvent::ReceiptsWritten(written) => self.on_receipts_written(written),
+                SessionEvent::TaskFinished(id, result) => self.on_task_result(id, result)?,
+                SessionEvent::HandoverDue(why) => self.hand_over(&why),
+            },
             event = self.source.next(accepting), if competes => self.on_source_event(event)?,
             () = tokio::time::sleep_until(deadline.into()) => {}
         }
@@ -218,7 +212,11 @@ impl<S: EventSource> MainLoop<S> {
         while let Some(output) = self.relay.next_output(self.now()) {
             match output {
                 Output::Publish { window, predecessor } => self.publisher.publish_after(window, predecessor),
-                Output::Task(id, task) => self.quarantine.start(id, task),
+                Output::Task(id, task) => {
+                    if let SessionState::Open(session) = &mut self.session {
+                        session.quarantine.start(id, task);
+                    }
+                }
                 Output::Check(id) => self.source.check(id),
                 Output::Report(watermark) => self.acknowledge(Some(watermark)),
                 Output::LeavePostgres => self.disconnect("the server is shutting down"),
@@ -226,7 +224,7 @@ impl<S: EventSource> MainLoop<S> {
                 Output::Outcomes(outcomes) => {
                     self.health_state.events.broadcast(self.now().unix_us, &outcomes);
                 }
-                Output::Notice(notice) => log_messages::log_notice(&notice, self.drops_unrouted),
+                Output::Notice(notice) => log_messages::log_notice(&notice, self.settings.drops_unrouted),
                 Output::Erased(event) => log_messages::log_erased(&event),
                 _ => unreachable!("Clippy checks that every output is listed"),
             }
@@ -252,32 +250,25 @@ impl<S: EventSource> MainLoop<S> {
     fn on_source_event(&mut self, event: SourceEvent) -> Result<(), Box<FatalProblem>> {
         match event {
             SourceEvent::Frame(frame) => self.ingest(frame),
-            SourceEvent::Connected(session) => {
-                self.session = SessionState::Open;
-                self.quarantine.on_session_start(&session);
-                self.discard_receipts();
-                self.receipts = self.maintenance.marker.start_session(&session);
-                self.maintenance.on_session_start(session.server);
-                self.relay.follow_tables(session.tables);
-                self.relay.follow_routes(&session.routes);
-                (self.id_scope, self.timeline) = (session.id_scope, None);
-                self.source_identity = session.source_identity;
-                self.relay.on_session_start(self.now());
-            }
+            SourceEvent::Connected(session) => self.start_session(*session),
             SourceEvent::Checked(id, checked, inspection) => {
                 if let Some(inspection) = inspection {
-                    self.slot = Some(SlotFigures::of(&inspection));
+                    self.last_known.slot = Some(SlotFigures::of(&inspection));
                     self.health_state.update_peers(|peers| peers.postgres = Some(inspection.server_version));
                 }
                 self.relay.on_slot_check(self.now(), id, checked);
             }
             SourceEvent::FenceChanged(fence) => {
-                if let Some(cancelled) = self.quarantine.reset(Some(fence)) {
+                if let SessionState::Open(session) = &mut self.session
+                    && let Some(cancelled) = session.quarantine.change_fence(fence)
+                {
                     self.relay.on_task_result(self.now(), cancelled, None);
                 }
             }
             SourceEvent::CutOff => {
-                self.session = SessionState::CutOff;
+                if let SessionState::Open(session) = &mut self.session {
+                    session.is_cut_off = true;
+                }
                 self.relay.on_stream_cut();
             }
             SourceEvent::Disconnected(cause) => {
@@ -295,16 +286,10 @@ impl<S: EventSource> MainLoop<S> {
         let (mut first, mut bytes) = (Some(first), 0);
         for _ in 0..FRAMES_PER_ITERATION {
             let Some(frame) = first.take().or_else(|| self.source.try_next()) else { return };
-            if let Frame::Begin { commit_lsn, committed_us } = frame {
-                match &self.id_scope {
-                    IdScope::Cluster { system_identifier, history } => {
-                        let timeline = history.timeline_at(commit_lsn);
-                        if self.timeline.replace(timeline) != Some(timeline) {
-                            self.relay.set_server_identity(system_identifier, timeline);
-                        }
-                    }
-                    IdScope::CommitTime => self.relay.set_server_identity(&committed_us.to_string(), 0),
-                }
+            if let Frame::Begin { commit_lsn, committed_us } = frame
+                && let SessionState::Open(session) = &mut self.session
+            {
+                session.on_begin(&mut self.relay, commit_lsn, committed_us);
             }
             if let Frame::Change(content) | Frame::Message { content, .. } = &frame {
                 bytes += content.len();
@@ -347,17 +332,6 @@ impl<S: EventSource> MainLoop<S> {
         self.end_session(SessionState::Closed(cause));
     }
 
-    /// Discards all outstanding events. The next session reads them again.
-    fn end_session(&mut self, next: SessionState) {
-        if std::mem::replace(&mut self.session, next).is_open() {
-            self.quarantine.reset(None);
-            self.maintenance.on_session_end();
-            self.handover.reset();
-            self.discard_receipts();
-            self.relay.on_session_start(self.now());
-        }
-    }
-
     fn on_task_result(
         &mut self,
         id: TaskId,
@@ -367,7 +341,7 @@ impl<S: EventSource> MainLoop<S> {
             Ok(result) => {
                 self.relay.report_outcomes(self.health_state.events.has_readers());
                 self.source.on_quarantine_job();
-                if self.quarantine_error.take().is_some() {
+                if self.last_known.quarantine_error.take().is_some() {
                     info!("the quarantine table is reachable again");
                 }
                 Some(result)
@@ -379,10 +353,10 @@ impl<S: EventSource> MainLoop<S> {
             }
             Err(error) => {
                 let text = error.to_string();
-                if self.quarantine_error.as_ref() != Some(&text) {
+                if self.last_known.quarantine_error.as_ref() != Some(&text) {
                     warn!("the quarantine table does not answer, retrying: {text}");
                 }
-                self.quarantine_error = Some(text);
+                self.last_known.quarantine_error = Some(text);
                 None
             }
         };
@@ -396,7 +370,9 @@ impl<S: EventSource> MainLoop<S> {
             Event::Answer(result) => {
                 // A reader of `/events` may have connected while the loop was waiting.
                 self.relay.report_outcomes(self.health_state.events.has_readers());
-                self.handover.on_result(&result.end);
+                if let SessionState::Open(session) = &mut self.session {
+                    session.successor_search.on_result(&result.end);
+                }
                 self.relay.on_publish_result(self.now(), &result);
             }
             Event::State(state) => {
@@ -423,8 +399,11 @@ impl<S: EventSource> MainLoop<S> {
     }
 
     fn start_draining(&mut self) {
-        self.drain_deadline = Some(Instant::now() + self.drain_timeout.saturating_sub(self.close_timeout()));
-        self.handover.reset();
+        self.drain_deadline =
+            Some(Instant::now() + self.settings.drain_timeout.saturating_sub(self.close_timeout()));
+        if let SessionState::Open(session) = &mut self.session {
+            session.successor_search.reset();
+        }
         self.relay.drain();
     }
 
@@ -432,7 +411,9 @@ impl<S: EventSource> MainLoop<S> {
     async fn close(mut self, drain_deadline: Instant) -> Exit {
         self.run_outputs();
         // A task that is no longer polled would keep the relay's row locked.
-        self.quarantine.reset(None);
+        if let SessionState::Open(session) = &mut self.session {
+            session.quarantine.cancel();
+        }
         self.publish_final_health("the relay is draining");
         let snapshot = self.relay.snapshot(self.now());
         let mut unacknowledged = snapshot.unreported_events + self.relay.partly_delivered() as u64;
@@ -446,8 +427,10 @@ impl<S: EventSource> MainLoop<S> {
         let limit = self.close_timeout() + drain_deadline.saturating_duration_since(Instant::now());
         let deadline = Instant::now() + limit;
         let last = self.finish_receipts(limit / 2).await;
-        if last < snapshot.reported {
-            unacknowledged += self.receipts.gate.queued_rows();
+        if last < snapshot.reported
+            && let Some(session) = self.session.as_open()
+        {
+            unacknowledged += session.receipts.gate.queued_rows();
         }
         let limit = deadline.saturating_duration_since(Instant::now());
         let traces = OptionFuture::from(self.traces.map(|traces| traces.close(limit)));
@@ -463,12 +446,17 @@ impl<S: EventSource> MainLoop<S> {
             }
             (None, _) => {}
         }
-        let marks_left = self.maintenance.finish(deadline.saturating_duration_since(Instant::now())).await;
+        let marks_left = match self.session {
+            SessionState::Open(session) => {
+                session.maintenance.finish(deadline.saturating_duration_since(Instant::now())).await
+            }
+            SessionState::Starting | SessionState::Closed(_) => self.maintenance.marker.describe_last_count(),
+        };
         Exit::Drained { unacknowledged, marks_left }
     }
 
     fn close_timeout(&self) -> Duration {
-        CLOSE_TIMEOUT.min(self.drain_timeout / 2)
+        CLOSE_TIMEOUT.min(self.settings.drain_timeout / 2)
     }
 
     fn now(&self) -> Now {

@@ -30,7 +30,7 @@ use drop_watch::DropWatch;
 use filter_watch::FilterWatch;
 use monitor::Monitor;
 
-/// Runs the tasks while a session is open.
+/// Starts the tasks of each session, and keeps what outlives them.
 pub(super) struct Maintenance {
     pub(super) monitor: Monitor,
     /// Whether the warning about a due time without an offset has been logged.
@@ -39,8 +39,12 @@ pub(super) struct Maintenance {
     pub(super) drop_watch: DropWatch,
     pub(super) marker: Rc<MarkerTask>,
     context: Rc<Context>,
-    /// The server of the open session.
-    server: Option<Server>,
+}
+
+/// The tasks of one session. Dropping this value cancels them.
+pub(super) struct SessionTasks {
+    server: Server,
+    marker: Rc<MarkerTask>,
     running: Option<LocalBoxFuture<'static, ()>>,
 }
 
@@ -72,40 +76,38 @@ impl Maintenance {
             filter_watch,
             marker,
             drop_watch: DropWatch::default(),
-            server: None,
             context: Rc::new(context),
-            running: None,
         }
     }
 
-    pub(super) fn on_session_start(&mut self, server: Server) {
+    pub(super) fn start_session(&self, session_server: Server) -> SessionTasks {
         let (context, marker) = (Rc::clone(&self.context), Rc::clone(&self.marker));
-        self.server = Some(server.clone());
-        self.running = Some(Box::pin(async move {
+        let server = session_server.clone();
+        let running = Box::pin(async move {
             let prune = outbox_pruner::run(&context, &server);
             let mark = marker.run(&server);
             let count = quarantine_counts::run(&context, &server);
             Box::pin(join4(prune, mark, count, scheduling::run(&context, &server))).await;
-        }));
+        });
+        SessionTasks { server: session_server, marker: Rc::clone(&self.marker), running: Some(running) }
     }
 
-    pub(super) fn on_session_end(&mut self) {
-        (self.running, self.server) = (None, None);
+    /// Withdraws the counts that only an active relay knows. Call it when a session has ended.
+    pub(super) fn withdraw_counts(&self) {
         self.context.quarantine_total.send_replace(None);
         self.marker.report(None);
     }
 
-    /// Cancels the tasks, and writes the last marks of the open session within `limit`. Describes the rows that are left.
-    pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
-        self.running = None;
-        match &self.server {
-            Some(server) => self.marker.finish(server, limit).await,
-            None => self.marker.describe_last_count(),
-        }
-    }
-
     pub(super) fn set_quarantine_total(&self, events: u64) {
         self.context.quarantine_total.send_if_modified(|total| total.replace(events) != Some(events));
+    }
+}
+
+impl SessionTasks {
+    /// Cancels the tasks, and writes the last marks within `limit`. Describes the rows that are left.
+    pub(super) async fn finish(mut self, limit: Duration) -> Option<String> {
+        self.running = None;
+        self.marker.finish(&self.server, limit).await
     }
 
     /// Makes progress while it is polled, and never returns. Cancel safe.

@@ -14,35 +14,35 @@ use super::source::{Fence, Session};
 /// A running task. It returns the connection for reuse if it succeeds.
 type RunningTask = BoxFuture<'static, Result<(Quarantine, TaskResult), Error>>;
 
-/// Owns the connection to the quarantine table and the task that is using it.
+/// Owns one session's connection to the quarantine table and the task that is using it.
 pub(crate) struct QuarantineWorker {
     server: Server,
     target: RelayTarget,
-    /// `None` without a session.
-    fence: Option<Fence>,
+    fence: Fence,
     connection: Option<Quarantine>,
     running: Option<(TaskId, RunningTask)>,
 }
 
 impl QuarantineWorker {
-    pub(crate) fn new(server: Server, target: RelayTarget) -> Self {
-        Self { server, target, fence: None, connection: None, running: None }
+    pub(crate) fn new(session: &Session, target: RelayTarget) -> Self {
+        Self { server: session.server.clone(), target, fence: session.fence, connection: None, running: None }
     }
 
-    pub(crate) fn on_session_start(&mut self, session: &Session) {
-        self.server = session.server.clone();
-        self.reset(Some(session.fence));
+    /// Uses `fence` from now on. Returns the task that this cancelled, if any.
+    pub(crate) fn change_fence(&mut self, fence: Fence) -> Option<TaskId> {
+        self.fence = fence;
+        self.cancel()
     }
 
-    /// Drops the connection and uses `fence` from now on. Returns the task that this cancelled, if any.
-    pub(crate) fn reset(&mut self, fence: Option<Fence>) -> Option<TaskId> {
-        (self.fence, self.connection) = (fence, None);
+    /// Drops the connection. Returns the task that this cancelled, if any.
+    pub(crate) fn cancel(&mut self) -> Option<TaskId> {
+        self.connection = None;
         self.running.take().map(|(id, _)| id)
     }
 
-    /// Starts a task whose result [`Self::next`] will return. Does nothing without a session.
+    /// Starts a task whose result [`Self::next`] will return.
     pub(crate) fn start(&mut self, id: TaskId, task: Arc<Task>) {
-        let Some(fence) = self.fence else { return };
+        let fence = self.fence;
         let (server, target, connection) = (self.server.clone(), self.target.clone(), self.connection.take());
         let running = async move {
             let mut connection = match connection {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use postrider_relay::{Lsn, Watermark};
 use tokio::time::timeout;
 
-use super::MainLoop;
-use crate::run::marking::receipt_writer::{ReceiptWriter, Written};
+use super::{MainLoop, SessionState};
+use crate::run::marking::receipt_writer::Written;
 use crate::run::marking::route_guard::RouteGuard;
 use crate::run::source::EventSource;
 
@@ -26,8 +26,9 @@ impl<S: EventSource> MainLoop<S> {
             let dropped_events = self.relay.snapshot(self.now()).counters.unrouted;
             watermark = self.route_guard.as_mut().and_then(|guard| guard.pass(new, dropped_events));
         }
-        self.receipts.gate.add(self.relay.take_sent_rows(), watermark);
-        if let Some(watermark) = self.receipts.gate.take_watermark() {
+        let SessionState::Open(session) = &mut self.session else { return };
+        session.receipts.gate.add(self.relay.take_sent_rows(), watermark);
+        if let Some(watermark) = session.receipts.gate.take_watermark() {
             self.source.acknowledge(watermark);
         }
     }
@@ -37,25 +38,18 @@ impl<S: EventSource> MainLoop<S> {
         self.maintenance.marker.remember(unstored);
     }
 
-    /// Forgets the rows and watermarks of a session that has ended.
-    pub(super) fn discard_receipts(&mut self) {
-        self.relay.take_sent_rows();
-        self.receipts = ReceiptWriter::default();
-        if let Some(guard) = &mut self.route_guard {
-            guard.take_withheld();
-        }
-    }
-
     /// Stores the last receipts within `limit`, and returns the last watermark that may be acknowledged.
     pub(super) async fn finish_receipts(&mut self, limit: Duration) -> Option<Watermark> {
         let finish = async {
-            while !self.receipts.gate.is_idle() {
-                let written = self.receipts.next().await;
+            while let SessionState::Open(session) = &mut self.session
+                && !session.receipts.gate.is_idle()
+            {
+                let written = session.receipts.next().await;
                 self.on_receipts_written(written);
                 self.acknowledge(None);
             }
         };
         timeout(limit, finish).await.ok();
-        self.receipts.gate.last_watermark()
+        self.session.as_open()?.receipts.gate.last_watermark()
     }
 }

@@ -15,8 +15,8 @@ use postrider_relay::{Snapshot, WindowEnd};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::MainLoop;
 use super::broker_probe::{Access, BrokerProbe};
+use super::{MainLoop, SessionState};
 use crate::config::{Config, ConfigError};
 use crate::run::source::EventSource;
 
@@ -35,12 +35,17 @@ const SUCCESSOR_TIME_MAX: Duration = Duration::from_secs(40);
 /// The pause between the attempts of a standby that cannot publish. The others try several times per second.
 const DEFERRING_PAUSE: Duration = Duration::from_secs(3);
 
-/// Watches the publishing of an active relay.
+/// The state of handovers that outlives a session.
 pub(super) struct Handover {
     search: Search,
+    handed_over_at: Option<Instant>,
+}
+
+/// Watches the publishing of one session, and looks for a successor while it fails.
+#[derive(Default)]
+pub(super) struct SuccessorSearch {
     failures: Failures,
     running: Option<BoxFuture<'static, Option<String>>>,
-    handed_over_at: Option<Instant>,
 }
 
 /// The first and the latest time at which the relay has waited in vain since the broker last answered a whole window.
@@ -59,19 +64,21 @@ impl<S: EventSource> MainLoop<S> {
         self.extend_successor_time(now);
         // An alarm blocks every relay.
         let is_blocked = matches!(self.broker, Some(State::Blocked { .. }));
-        if !S::HANDS_OVER || !self.session.is_open() || snapshot.draining || is_blocked {
-            return self.handover.reset();
+        let is_waiting = !self.has_broker() || snapshot.windows > 0;
+        let SessionState::Open(session) = &mut self.session else { return };
+        if !S::HANDS_OVER || snapshot.draining || is_blocked {
+            return session.successor_search.reset();
         }
-        if !self.has_broker() || snapshot.windows > 0 {
-            self.handover.failures.record(now);
+        let SuccessorSearch { failures, running } = &mut session.successor_search;
+        if is_waiting {
+            failures.record(now);
         }
-        let Handover { search, failures, running, .. } = &mut self.handover;
         if !failures.persist(now) {
             *running = None;
         } else if running.is_none()
             && let Some(admin) = self.source.connection()
         {
-            *running = Some(Box::pin(search.clone().run(admin.clone())));
+            *running = Some(Box::pin(self.handover.search.clone().run(admin.clone())));
         }
     }
 
@@ -108,9 +115,11 @@ impl<S: EventSource> MainLoop<S> {
 impl Handover {
     pub(super) fn new(config: &Config) -> Result<Self, ConfigError> {
         let search = Search { slot: config.postgres.slot.clone(), probe: BrokerProbe::new(config)? };
-        Ok(Self { search, failures: Failures::default(), running: None, handed_over_at: None })
+        Ok(Self { search, handed_over_at: None })
     }
+}
 
+impl SuccessorSearch {
     /// Notes how a window has ended. A rejection by a full queue is an answer too.
     pub(super) fn on_result(&mut self, end: &WindowEnd) {
         if *end == WindowEnd::Complete {
@@ -121,7 +130,7 @@ impl Handover {
     }
 
     pub(super) fn reset(&mut self) {
-        (self.failures, self.running) = (Failures::default(), None);
+        *self = Self::default();
     }
 
     /// Waits until a standby should take over, and returns what this relay has failed to do. Cancel safe.

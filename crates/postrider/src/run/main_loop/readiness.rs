@@ -74,17 +74,17 @@ impl<S: EventSource> MainLoop<S> {
             self.health_state.set_unacknowledged(Unacknowledged::of(
                 &self.relay,
                 &snapshot,
-                &self.source_identity,
+                &self.last_known.source_identity,
             ));
             self.health_state.set_limiting_aggregate(LimitingAggregate::of(&self.relay));
-            let (relay, slot) = (Some(snapshot), self.slot.clone());
+            let (relay, slot) = (Some(snapshot), self.last_known.slot.clone());
             self.health_state.publish(Health { ready, detail, relay, slot });
         }
     }
 
     /// Publishes the state that remains visible while the process exits.
     pub(super) fn publish_final_health(&self, detail: &str) {
-        let (relay, slot) = (Some(self.relay.snapshot(self.now())), self.slot.clone());
+        let (relay, slot) = (Some(self.relay.snapshot(self.now())), self.last_known.slot.clone());
         let ready = Err(NotReady::Draining);
         self.health_state.publish(Health { ready, detail: detail.to_owned(), relay, slot });
     }
@@ -118,11 +118,11 @@ impl<S: EventSource> MainLoop<S> {
         paused: Option<&Paused>,
         stuck: Option<&Undelivered>,
     ) -> Option<(NotReady, String)> {
-        let trouble = snapshot.trouble(self.stalled_after);
+        let trouble = snapshot.trouble(self.settings.stalled_after);
         let missing_standby = self
             .source
             .missing_standby()
-            .filter(|(since, _)| trouble.is_some() || since.elapsed() > self.stalled_after);
+            .filter(|(since, _)| trouble.is_some() || since.elapsed() > self.settings.stalled_after);
         Some(match &self.session {
             _ if snapshot.draining => (NotReady::Draining, "the relay is draining".to_owned()),
             SessionState::Starting | SessionState::Closed(NoSession::Switching(_)) => {
@@ -144,8 +144,10 @@ impl<S: EventSource> MainLoop<S> {
             SessionState::Closed(NoSession::Outage(why) | NoSession::Recovering(why)) => {
                 (NotReady::Postgres, why.clone())
             }
-            _ if self.receipts.error().is_some() => (NotReady::Postgres, self.receipts.error()?.to_owned()),
-            SessionState::Open | SessionState::CutOff => match trouble {
+            SessionState::Open(session) if session.receipts.error().is_some() => {
+                (NotReady::Postgres, session.receipts.error()?.to_owned())
+            }
+            SessionState::Open(_) => match trouble {
                 // A missing standby also blocks the quarantine's commits, and then it is the cause to report.
                 None
                 | Some(NotReadyReason::Stalled | NotReadyReason::Saturated | NotReadyReason::Quarantine)
@@ -182,7 +184,7 @@ impl<S: EventSource> MainLoop<S> {
                 snapshot.held_events,
                 snapshot.hold.map_or("", log_messages::pause_cause)
             ),
-            (_, NotReady::Postgres) => match &self.quarantine_error {
+            (_, NotReady::Postgres) => match &self.last_known.quarantine_error {
                 Some(error) => format!("the quarantine table does not answer: {error}"),
                 None => "the quarantine table has not answered yet".to_owned(),
             },

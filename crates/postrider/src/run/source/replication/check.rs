@@ -7,10 +7,12 @@ use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Admin, Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
 
-use super::{Reading, Replication, State};
+use super::memory::Memory;
+use super::phase::{Phase, Reading};
+use super::session::{SessionEnd, SlotSession};
 use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
-use crate::run::source::{EventSource as _, SourceEvent};
+use crate::run::source::{SourceEvent, log_new_warnings, warnings};
 
 /// The session ends when nothing has been read and checks have failed for this long. Either the connection is dead, or
 /// the buffer is full and hides the keepalives of a server that is shutting down and waits for the relay to leave.
@@ -29,22 +31,21 @@ pub(super) struct CheckResult {
     inspection: Result<Box<Inspection>, Error>,
 }
 
-impl Replication {
-    /// Starts a check. Does nothing without a session, or while the walsender is being replaced.
-    pub(super) fn start_check(&mut self, id: CheckId) {
+impl SlotSession {
+    /// Starts a check, unless the session is ending or its walsender is being replaced.
+    pub(super) fn start_check(&mut self, memory: &Memory, id: CheckId) {
         self.last_check = Some(id);
-        let (walsender_pid, upkeep) = match &self.state {
-            State::Reading(reading) if !reading.stream.is_replacing() => {
+        let (walsender_pid, upkeep) = match &self.phase {
+            Phase::Reading(reading) if !reading.stream.is_replacing() => {
                 (Some(reading.stream.walsender_pid()), None)
             }
-            State::Blocked(unsendable) => (None, Some(unsendable.upkeep(self.acknowledged()))),
+            Phase::Blocked(unsendable) => (None, Some(unsendable.upkeep(memory.acknowledged()))),
             _ => return,
         };
-        let (server, target, mut admin) =
-            (self.session_server.clone(), self.session_target.clone(), self.admin.take());
-        let driver = Arc::clone(&self.driver);
+        let (server, target, mut admin) = (self.server.clone(), self.target.clone(), self.admin.take());
+        let driver = Arc::clone(&self.settings.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
-        let awaited = self.protocol.awaited_transactions().to_vec();
+        let awaited = memory.protocol.awaited_transactions().to_vec();
         let check = async move {
             let mut have_awaited_ended = false;
             let mut is_busy = None;
@@ -90,63 +91,78 @@ impl Replication {
         self.running_check = Some((id, Box::pin(check)));
     }
 
-    fn observe(&mut self, inspection: &Inspection, is_busy: Option<bool>) {
-        self.stall.on_checked(inspection, is_busy);
-        self.warn_if_synchronous(inspection);
-        if self.checks_after_quarantine_job > 0
-            && let Some(delivered) = &mut self.delivered
-        {
-            self.checks_after_quarantine_job -= 1;
-            delivered.quarantine_lsn = inspection.wal_lsn;
+    /// Repeating a check is harmless, because the state machine ignores a second result for the same id.
+    pub(super) fn repeat_last_check(&mut self, memory: &Memory) {
+        if let Some(id) = self.last_check {
+            self.start_check(memory, id);
+        }
+    }
+
+    /// Logs each coverage problem when it appears, except during the backfill that repairs it.
+    pub(super) fn warn_about_coverage(&self, memory: &mut Memory, inspection: &Inspection) {
+        let current =
+            if self.backfill.is_some() { Vec::new() } else { warnings(inspection, &self.settings.target) };
+        log_new_warnings(&mut memory.coverage_warnings, current);
+    }
+
+    fn reason_to_restart(&self, inspection: &Inspection) -> Option<&'static str> {
+        if self.backfill.is_none() && self.settings.driver.is_due(&self.settings.target, inspection) {
+            Some("pausing the stream to repair a gap")
+        } else if self.have_tables_changed(inspection) {
+            Some("init has changed the outbox tables, starting a new session")
+        } else {
+            None
         }
     }
 
     /// Whether a new session would have other tables or routes. None could start if a configured table has been renamed.
     fn have_tables_changed(&self, inspection: &Inspection) -> bool {
-        self.unlisted.is_outdated(inspection, &self.listed) && inspection.check(&self.target).is_ok()
+        self.unlisted.is_outdated(inspection, &self.settings.listed)
+            && inspection.check(&self.settings.target).is_ok()
     }
 
-    pub(super) fn on_check_result(&mut self, id: CheckId, result: CheckResult) -> Option<SourceEvent> {
+    pub(super) fn on_check_result(
+        &mut self,
+        memory: &mut Memory,
+        id: CheckId,
+        result: CheckResult,
+    ) -> Result<Option<SourceEvent>, SessionEnd> {
         self.running_check = None;
         self.admin = result.admin;
         if result.have_awaited_ended {
-            self.protocol.on_transactions_ended();
+            memory.protocol.on_transactions_ended();
         }
-        if let State::Reading(reading) = &mut self.state {
+        if let Phase::Reading(reading) = &mut self.phase {
             reading.stream.on_checked(result.inspection.as_deref().ok());
             self.stall.on_partial_reads(reading.stream.partial_reads());
         }
         if let Ok(inspection) = &result.inspection {
-            self.observe(inspection, result.is_busy);
+            self.stall.on_checked(inspection, result.is_busy);
+            memory.on_checked(inspection);
         }
-        let acknowledged = self.acknowledged();
-        let reads_added_tables = self.session_target.tables() != self.target.tables();
+        let acknowledged = memory.acknowledged();
+        let reads_added_tables = self.target.tables() != self.settings.target.tables();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
-        Some(match (&mut self.state, result.inspection) {
-            (
-                State::Waiting(_)
-                | State::Connecting(_)
-                | State::Ending(_)
-                | State::Finishing(_)
-                | State::Failed,
-                _,
-            ) => return None,
-            (State::Blocked(unsendable), Ok(inspection)) => {
+        match (&mut self.phase, result.inspection) {
+            (Phase::Ending(_) | Phase::Finishing(_), _) => Ok(None),
+            (Phase::Blocked(unsendable), Ok(inspection)) => {
                 unsendable.on_checked(&inspection, acknowledged, result.allowed_skip);
-                SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))
+                Ok(Some(SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))))
             }
-            (State::Blocked(_), Err(error @ Error::Outage(_))) if !error.is_session_over() => unreachable,
+            (Phase::Blocked(_), Err(error @ Error::Outage(_))) if !error.is_session_over() => {
+                Ok(Some(unreachable))
+            }
             // The next session leaves out an added table that is the cause, and finds any other problem again.
-            (State::Reading(_), Err(Error::Stop(problem)))
+            (Phase::Reading(_), Err(Error::Stop(problem)))
                 if reads_added_tables && problem.reason != Reason::SlotLost =>
             {
-                self.restart(&problem.what)
+                Err(SessionEnd::Restart(problem.what))
             }
             // The problem is fatal, the server was replaced, or another relay holds the lock.
-            (State::Blocked(_), Err(error)) | (State::Reading(_), Err(error @ Error::Stop(_))) => {
-                self.fail(error)
+            (Phase::Blocked(_), Err(error)) | (Phase::Reading(_), Err(error @ Error::Stop(_))) => {
+                Err(error.into())
             }
-            (State::Reading(reading), Ok(inspection)) => {
+            (Phase::Reading(reading), Ok(inspection)) => {
                 let Reading { stream, acks } = &mut **reading;
                 if let Some(admin) = &self.admin {
                     acks.on_checked(admin);
@@ -155,35 +171,32 @@ impl Replication {
                 self.check_failure = None;
                 let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));
                 let problem = dead_link.or_else(|| stream.tables_changed(&inspection));
-                self.warn_about_coverage(&inspection);
-                match problem {
-                    Some(error) => self.fail(error),
-                    None if self.backfill.is_none() && self.driver.is_due(&self.target, &inspection) => {
-                        self.restart("pausing the stream to repair a gap")
-                    }
-                    None if self.have_tables_changed(&inspection) => {
-                        self.restart("init has changed the outbox tables, starting a new session")
-                    }
-                    None => SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection)),
+                self.warn_about_coverage(memory, &inspection);
+                if let Some(error) = problem {
+                    return Err(error.into());
                 }
+                if let Some(why) = self.reason_to_restart(&inspection) {
+                    return Err(SessionEnd::Restart(why.to_owned()));
+                }
+                Ok(Some(SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))))
             }
-            (State::Reading(_), Err(error)) if error.is_shutdown() => {
-                SourceEvent::Checked(id, CheckOutcome::ShuttingDown, None)
+            (Phase::Reading(_), Err(error)) if error.is_shutdown() => {
+                Ok(Some(SourceEvent::Checked(id, CheckOutcome::ShuttingDown, None)))
             }
-            (State::Reading(_), Err(error)) if error.is_session_over() => {
+            (Phase::Reading(_), Err(error)) if error.is_session_over() => {
                 self.on_fenced(error);
-                return None;
+                Ok(None)
             }
-            (State::Reading(reading), Err(error)) => {
+            (Phase::Reading(reading), Err(error)) => {
                 let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
                 self.check_failure = Some((since, error));
                 let silence = self.last_frame_at.elapsed().min(reading.stream.since_last_byte());
                 if since.elapsed().min(silence) <= DEAD_AFTER {
-                    return Some(unreachable);
+                    return Ok(Some(unreachable));
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";
-                SourceEvent::Disconnected(self.disconnect(why))
+                Err(Error::Outage(why.to_owned()).into())
             }
-        })
+        }
     }
 }

@@ -9,12 +9,16 @@
 use std::time::Duration;
 
 use postrider_postgres::internal::{setup, source};
-use postrider_postgres::{Admin, AdvanceTo, Error, FatalProblem, Inspection, Reason, SlotStream};
+use postrider_postgres::{
+    Admin, AdvanceTo, Error, FatalProblem, Inspection, Reason, RelayTarget, SlotStream,
+};
 use postrider_relay::{Frame, Lsn};
 use tokio::time::timeout;
 use tracing::{error, info, warn};
 
-use super::{Replication, State};
+use super::memory::Memory;
+use super::phase::Phase;
+use super::session::SlotSession;
 use crate::run::source::{Fence, SourceEvent};
 
 /// How long a check waits for the slot to advance. The server continues after that, and a later check sees the
@@ -28,7 +32,7 @@ pub(super) struct Unsendable {
     problem: Box<FatalProblem>,
     /// The position just after the transaction, if known.
     skip_to: Option<Lsn>,
-    phase: Phase,
+    stage: Stage,
     /// The slot has not been seen at the acknowledged position yet.
     pub(super) ack_pending: bool,
     /// An operator has advanced the slot past the transaction.
@@ -36,7 +40,7 @@ pub(super) struct Unsendable {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
+enum Stage {
     /// The remaining frames are being passed on.
     Reading,
     /// Earlier events are still outstanding.
@@ -60,7 +64,7 @@ impl Unsendable {
                     frames: frames.into_iter(),
                     problem,
                     skip_to: stream.position_after_transaction(),
-                    phase: Phase::Reading,
+                    stage: Stage::Reading,
                     // The walsender may have exited before it processed the last status update.
                     ack_pending: true,
                     skipped: false,
@@ -71,7 +75,7 @@ impl Unsendable {
     }
 
     /// Whether the transaction was written while the publication did not exist.
-    pub(super) fn lacks_publication(&self) -> bool {
+    fn lacks_publication(&self) -> bool {
         self.problem.reason == Reason::PublicationYounger
     }
 
@@ -80,30 +84,30 @@ impl Unsendable {
         if accepting && let Some(frame) = self.frames.next() {
             return SourceEvent::Frame(frame);
         }
-        if self.phase > Phase::Reading || !self.frames.as_slice().is_empty() {
+        if self.stage > Stage::Reading || !self.frames.as_slice().is_empty() {
             return std::future::pending().await;
         }
-        self.phase = Phase::Delivering;
+        self.stage = Stage::Delivering;
         warn!("delivering all earlier events first: failed to {}", self.problem.what);
         SourceEvent::CutOff
     }
 
     /// Describes the problem. The fix is included only once it is safe to run.
     pub(super) fn describe(&self) -> String {
-        if self.phase == Phase::FixLogged { self.problem.to_string() } else { self.problem.what.clone() }
+        if self.stage == Stage::FixLogged { self.problem.to_string() } else { self.problem.what.clone() }
     }
 
     pub(super) fn upkeep(&self, acknowledged: Lsn) -> Upkeep {
         Upkeep {
             skip_to: self.skip_to,
-            allow_skip: self.phase >= Phase::CaughtUp,
+            allow_skip: self.stage >= Stage::CaughtUp,
             advance_to: self.ack_pending.then_some(acknowledged),
         }
     }
 
     pub(super) fn on_checked(&mut self, inspection: &Inspection, acknowledged: Lsn, allowed_skip: bool) {
         if allowed_skip {
-            self.phase = self.phase.max(Phase::SkipAllowed);
+            self.stage = self.stage.max(Stage::SkipAllowed);
         }
         let position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
         self.ack_pending &= position < Some(acknowledged);
@@ -136,22 +140,43 @@ impl Upkeep {
     }
 }
 
-impl Replication {
-    pub(super) fn on_blocked(&mut self, unsendable: Unsendable) -> SourceEvent {
-        self.state = State::Blocked(unsendable);
-        self.repeat_last_check();
+/// What remains to be done between a blocked session and the next connection attempt.
+pub(super) struct Unblock {
+    /// The connection that has kept other relays away from the slot, unless a check was using it.
+    lock_holder: Option<Admin>,
+    /// The slot must first pass the WAL that was written without the publication.
+    skips_wal: bool,
+}
+
+impl Unblock {
+    pub(super) async fn run(self, target: &RelayTarget) -> Result<(), Error> {
+        let Some(lock_holder) = self.lock_holder else { return Ok(()) };
+        if self.skips_wal {
+            let end = source::end_of_undecodable_wal(&lock_holder, target).await?;
+            setup::slot_advance(&lock_holder, target.slot(), AdvanceTo::Lsn(end)).await?;
+        }
+        // If this fails, the connection is gone and the lock with it.
+        source::unlock_slot(&lock_holder).await.ok();
+        Ok(())
+    }
+}
+
+impl SlotSession {
+    pub(super) fn on_blocked(&mut self, memory: &Memory, unsendable: Unsendable) -> SourceEvent {
+        self.phase = Phase::Blocked(unsendable);
+        self.repeat_last_check(memory);
         SourceEvent::FenceChanged(Fence::InactiveSlot)
     }
 
-    /// Reconnects and returns true if the transaction has been skipped. Call this only when nothing is outstanding.
-    pub(super) fn resume_if_skipped(&mut self) -> bool {
-        let State::Blocked(unsendable) = &mut self.state else { return false };
+    /// Returns a value if a new session can start after the transaction. Call this only when nothing is outstanding.
+    pub(super) fn on_caught_up(&mut self, memory: &Memory) -> Option<Unblock> {
+        let Phase::Blocked(unsendable) = &mut self.phase else { return None };
         let skip_now = unsendable.lacks_publication()
-            && unsendable.phase == Phase::SkipAllowed
+            && unsendable.stage == Stage::SkipAllowed
             && !unsendable.ack_pending;
         if skip_now && self.admin.is_none() {
             // A check is using the connection that holds the lock.
-            return false;
+            return None;
         }
         if unsendable.skipped || skip_now {
             if skip_now {
@@ -159,19 +184,20 @@ impl Replication {
             } else {
                 info!("the slot has been moved past the transaction that the server cannot send: resuming");
             }
-            let lock_holder = self.admin.take();
-            self.connect(lock_holder);
-            return true;
+            return Some(Unblock {
+                lock_holder: self.admin.take(),
+                skips_wal: unsendable.lacks_publication(),
+            });
         }
-        match unsendable.phase {
-            Phase::Delivering => {
-                unsendable.phase = Phase::CaughtUp;
+        match unsendable.stage {
+            Stage::Delivering => {
+                unsendable.stage = Stage::CaughtUp;
                 if self.running_check.is_none() {
-                    self.repeat_last_check();
+                    self.repeat_last_check(memory);
                 }
             }
-            Phase::SkipAllowed if !unsendable.ack_pending => {
-                unsendable.phase = Phase::FixLogged;
+            Stage::SkipAllowed if !unsendable.ack_pending => {
+                unsendable.stage = Stage::FixLogged;
                 error!(
                     "the relay waits, and continues once you run the command below: failed to {}",
                     unsendable.problem
@@ -179,13 +205,6 @@ impl Replication {
             }
             _ => {}
         }
-        false
-    }
-
-    /// Repeating a check is harmless, because the state machine ignores a second result for the same id.
-    pub(super) fn repeat_last_check(&mut self) {
-        if let Some(id) = self.last_check {
-            self.start_check(id);
-        }
+        None
     }
 }
