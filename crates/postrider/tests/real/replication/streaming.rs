@@ -122,6 +122,25 @@ async fn published_rows_of_other_tables_count_in_positions_without_a_fallback() 
     relay.wait_metric("postrider_events_ignored_total", &[("op", "other_table")], 2000.0).await?;
     relay.wait_log("the publication also has the table public.bulk", LIMIT).await?;
     assert_eq!(relay.count_lines(PAUSED), 0);
+    assert_eq!([NOT_STREAMED, REPLACED].map(|text| relay.count_lines(text)), [1, 0], "{}", relay.log_text());
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn rows_of_another_table_pause_streaming_only_once_it_is_published() -> Result<()> {
+    let (_server, env) = setup_alone("joining table").await?;
+    let mut relay = env.start_relay().await?;
+    let transaction = format!("{} {}", bulk(2000), events(1, "placed"));
+    env.execute(&transaction).await?;
+    assert_eq!(env.next_message().await?.position().context("a position")?.index, 0);
+    wait_streamed(&env, 1).await?;
+    assert_eq!(relay.count_lines(PAUSED), 0, "{}", relay.log_text());
+
+    env.execute(&format!("alter publication {} add table bulk", env.name())).await?;
+    env.execute(&transaction).await?;
+    assert_eq!(env.next_message().await?.position().context("a position")?.index, 2000);
+    wait_replacements(&relay, 1).await?;
+    assert_eq!(relay.count_lines(PAUSED), 1, "{}", relay.log_text());
     relay.expect_drain().await
 }
 
