@@ -4,6 +4,7 @@
 //! `postrider.relay`, which waits for any write of an earlier session and for any decision of an operator. It then rolls back unless the slot's
 //! `active_pid` is this relay's walsender or, with polling, unless this relay has the lease.
 
+mod begin;
 mod compat;
 mod decisions;
 mod headers;
@@ -30,21 +31,19 @@ use postrider_relay::quarantine::AggregateHash;
 use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{Lsn, Position};
 use tokio::time::timeout;
+use tokio_postgres::Row;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Row, SimpleQueryMessage};
 
-use crate::connect::admin::{Admin, Session};
+use crate::connect::admin::Admin;
 use crate::connect::client::{Parameter, SqlClient};
 use crate::connect::server::Server;
 use crate::connect::sqlstate::{self, Operation, chain};
-use crate::error::{Condition, Error};
+use crate::error::Error;
 use crate::preflight::own_tables::blame_own_tables;
 use crate::preflight::schema_level::SchemaLevel;
-use crate::preflight::source_kind::{POLLS, Source};
+use crate::preflight::source_kind::Source;
 use crate::source::polling::lease::LeaseHolder;
-use crate::sql::decisions_seen::DecisionsSeen;
 use crate::sql::position::{self, RowError};
-use crate::sql::quote::literal;
 use crate::sql::target::RelayTarget;
 use text_encoding::TextEncoding;
 
@@ -151,121 +150,10 @@ impl Quarantine {
     fn must_record_session(&self) -> bool {
         self.follows_decisions && !self.is_session_recorded
     }
-
-    /// Begins a transaction, takes the lock and checks who holds the slot, in one round trip.
-    async fn begin(
-        &self,
-        what: &'static str,
-        limit: Duration,
-        idle: Duration,
-        task: &Task,
-    ) -> Result<Transaction<'_>, Error> {
-        let (slot, limit_ms) = (literal(&self.slot), limit.as_millis());
-        let synchronous = if is_durable(task) { "on" } else { "off" };
-        let plans = if needs_index_scans(task) { waiting::INDEX_SCANS_ONLY } else { "" };
-        let (lock_ms, idle_ms) = (LOCK_TIMEOUT.min(limit).as_millis(), idle.as_millis());
-        let (source, holder_and_position) = match self.lease {
-            Some(holder) => (
-                Source::Polling,
-                format!(
-                    "null as pid, '0/0'::pg_lsn + confirmed from postrider.poller p
-                     where slot = {slot} and postrider.has_lease(p, '{holder}')"
-                ),
-            ),
-            None => (
-                Source::Wal,
-                format!(
-                    "active_pid as pid, confirmed_flush_lsn from pg_replication_slots where slot_name = {slot}"
-                ),
-            ),
-        };
-        let (start, polls, level) =
-            (self.admin.0.client.begin_sql(), source == Source::Polling, SchemaLevel::SQL);
-        let (row, needs_lock) =
-            (format!("slot = {slot} and ({POLLS}) = {polls}"), waiting::needs_lock(task, &slot));
-        let records_session =
-            self.must_record_session().then(|| format!(" or {level} >= {}", SchemaLevel::DECISIONS.0));
-        let records_session = records_session.unwrap_or_default();
-        // Server-side timeouts end an abandoned or frozen transaction, whose lock would block the next relay.
-        let begin = format!(
-            "{start};
-             set local synchronous_commit = {synchronous};
-             set local statement_timeout = {limit_ms};
-             set local lock_timeout = {lock_ms};
-             set local idle_in_transaction_session_timeout = {idle_ms};
-             select 1 from postrider.relay r where {row} and ({needs_lock}{records_session}) for update;
-             select slot, j ->> 'last_decision' as last, j ->> 'decisions_seen' as seen
-             from postrider.relay r, to_jsonb(r) j where {row};
-             select {holder_and_position};
-             select {level} as level, exists (select from pg_class
-               where oid = to_regclass('postrider.quarantine') and relpersistence <> 'p');
-             {plans}"
-        );
-        let Session { client, server, .. } = &*self.admin.0;
-        client.note_begin();
-        let answer = client.raw.simple_query(&begin).await;
-        let answer = answer.map_err(|e| sqlstate::sql(what, Operation::Relay, &e, server))?;
-        let (mut recorded, mut last_decision, mut seen_decision) = (false, 0, 0);
-        let mut holder = None;
-        let mut confirmed = None;
-        let (mut schema, mut is_unlogged) = (SchemaLevel::default(), false);
-        for message in &answer {
-            match message {
-                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "slot" => {
-                    recorded = true;
-                    last_decision = row.get("last").and_then(|id| id.parse().ok()).unwrap_or_default();
-                    seen_decision = DecisionsSeen::parse(row.get("seen")).map_or(0, |seen| seen.last);
-                }
-                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "pid" => {
-                    holder = row.get(0).and_then(|pid| pid.parse::<i32>().ok());
-                    confirmed = row.get(1).and_then(|lsn| lsn.parse().ok());
-                }
-                SimpleQueryMessage::Row(row) if row.columns()[0].name() == "level" => {
-                    schema = SchemaLevel(row.get(0).and_then(|level| level.parse().ok()).unwrap_or_default());
-                    is_unlogged = row.get(1) == Some("t");
-                }
-                _ => {}
-            }
-        }
-        match (recorded, confirmed) {
-            (true, Some(confirmed)) if holder == self.walsender_pid => Ok(Transaction {
-                owner: self,
-                client,
-                server,
-                source,
-                slot: &self.slot,
-                what,
-                confirmed,
-                schema,
-                is_unlogged,
-                last_decision,
-                seen_decision,
-                change: Mutex::default(),
-                row_by_row: false,
-            }),
-            (recorded, _) => {
-                self.admin.end(what, "rollback").await?;
-                Err(if polls {
-                    Error::with_condition(
-                        Condition::SessionOver,
-                        format!("{what}: this relay no longer has the lease"),
-                    )
-                } else if holder == self.walsender_pid && !recorded {
-                    Error::outage(what, format!("the slot {} is not recorded in postrider.relay", self.slot))
-                } else {
-                    let held = holder.map_or("free".to_owned(), |pid| format!("held by pid {pid}"));
-                    Error::with_condition(Condition::SessionOver, format!("{what}: the slot is {held}"))
-                })
-            }
-        }
-    }
 }
 
 /// The idle-in-transaction timeout. A live relay never pauses this long inside a transaction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The lock timeout. It exceeds [`IDLE_TIMEOUT`], so that a frozen holder is terminated first.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pruning is optional and must not delay other tasks.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -309,34 +197,6 @@ fn name_and_limit(task: &Task) -> (&'static str, Duration) {
         Task::Recount { .. } => ("count the quarantine", SCAN_TIMEOUT),
         Task::Survey(_) => ("look for stored events and requests", SCAN_TIMEOUT),
     }
-}
-
-/// Whether the task's statements rely on [`waiting::INDEX_SCANS_ONLY`].
-fn needs_index_scans(task: &Task) -> bool {
-    matches!(
-        task,
-        Task::Read { .. }
-            | Task::ReadDue { .. }
-            | Task::Finish { .. }
-            | Task::Survey(_)
-            | Task::Delivered(_)
-            | Task::Refresh(_)
-    )
-}
-
-/// Whether the commit waits for the disk and synchronous standbys. Losing a task on waiting rows only repeats their
-/// delivery, and reading a retry batch changes nothing. The other tasks must wait, even the read-only ones, because
-/// the slot is acknowledged on the basis of the rows they see.
-fn is_durable(task: &Task) -> bool {
-    !matches!(
-        task,
-        Task::Page { .. }
-            | Task::Read { .. }
-            | Task::ReadDue { .. }
-            | Task::Finish { .. }
-            | Task::Survey(_)
-            | Task::Recount { .. }
-    )
 }
 
 /// An open transaction that holds the lock if it can write. Its statements get the slot as $1, so their own parameters

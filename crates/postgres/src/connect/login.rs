@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use postrider_credentials::internal::advice_for;
 use postrider_credentials::libpq::{SslMode as TlsMode, warn_unencrypted};
 use tokio::time::timeout;
-use tokio_postgres::CancelToken;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
+use tokio_postgres::{CancelToken, Client};
 
 use super::admin::{Admin, HAS_ACKNOWLEDGEMENTS, Session};
 use super::channel_binding::Preconnected;
@@ -90,6 +90,24 @@ impl LoginFailure {
         Self::new(Error::Outage(format!("connect to {endpoint}: {why}")))
     }
 
+    fn pooler(server: &Server, endpoint: &Endpoint) -> LoginFailure {
+        Self::new(sqlstate::pooler(&describe_login(server, endpoint)))
+    }
+
+    fn of_client(server: &Server, endpoint: &Endpoint, error: &tokio_postgres::Error) -> LoginFailure {
+        let what = describe_login(server, endpoint);
+        LoginFailure {
+            // pg_hba.conf may accept only encrypted connections.
+            try_other_encryption: !endpoint.encrypted()
+                && error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
+            no_tls: false,
+            error: match advice_for(error) {
+                Some(advice) => Error::Outage(format!("{what}: {}; {advice}", chain(error))),
+                None => sqlstate::sql(&what, Operation::Connect, error, server),
+            },
+        }
+    }
+
     fn of_socket(server: &Server, endpoint: &Endpoint, error: &SocketError) -> LoginFailure {
         let advice = match error {
             SocketError::Tls(_) if server.ssl_mode() == TlsMode::Prefer => {
@@ -126,83 +144,20 @@ async fn login_detecting_pooler(server: &Server, endpoint: Endpoint) -> Result<A
 
 /// Connects, logs in, and checks that the server accepts writes.
 async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<Admin, LoginFailure> {
-    let secrets = server.secrets(&endpoint).await.map_err(|e| LoginFailure::outage(&endpoint, e))?;
-    let (socket, hash) = match endpoint.open(server.keepalive, secrets.tls.as_ref()).await {
-        Ok(opened) => opened,
-        Err(error) => return Err(LoginFailure::of_socket(server, &endpoint, &error)),
-    };
-    let what = format!("connect to {endpoint} as {}", server.user);
-    let failed = |e: tokio_postgres::Error| LoginFailure {
-        // pg_hba.conf may accept only encrypted connections.
-        try_other_encryption: !endpoint.encrypted()
-            && e.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION),
-        no_tls: false,
-        error: match advice_for(&e) {
-            Some(advice) => Error::Outage(format!("{what}: {}; {advice}", chain(&e))),
-            None => sqlstate::sql(&what, Operation::Connect, &e, server),
-        },
-    };
-    let mut config = client_config(server, &secrets);
-    let without_options = config.clone();
-    if !pooled {
-        config.options(server.options_with(&session_settings::for_statements(server.writable)));
-    } else if let Some(options) = &server.options {
-        config.options(options);
-    }
-    let found_pooler = || LoginFailure::new(sqlstate::pooler(&what));
-    let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
-        Ok(connected) => connected,
-        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !pooled => {
-            // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
-            let is_pooler = login_succeeds(server, &secrets, &endpoint, &without_options).await;
-            return Err(if is_pooler { found_pooler() } else { failed(e) });
-        }
-        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
-            let mut pinned_only = without_options.clone();
-            pinned_only.options(session_settings::for_statements(server.writable));
-            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
-            if !login_succeeds(server, &secrets, &endpoint, &pinned_only).await {
-                return Err(failed(e));
-            }
-            return Err(LoginFailure::new(sqlstate::options_refused(&what, &message, server)));
-        }
-        Err(e) => return Err(failed(e)),
-    };
-    let driver =
-        Driver::spawn(connection, cancel_request(server, &endpoint, &secrets, client.cancel_token()));
-    let first = format!(
-        "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
-           current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
-           current_setting('server_encoding'), current_setting('wal_level') = 'logical'
-             or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
-                 and to_regproc('aurora_version') is null),
-           {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {} as timeouts, {}",
-        ServerTimeouts::inherited_sql(),
-        if pooled { "null" } else { session_settings::AFTER_LOGIN }
-    );
-    let row = client.query_typed_one(&first, &[]).await.map_err(failed)?;
-    let (standby, read_only, version): (bool, bool, i32) = (row.get(0), row.get(1), row.get(2));
-    let (options_arrived, encoding): (bool, Encoding) = (row.get(3), Encoding::of(row.get(4)));
-    if !options_arrived && !pooled {
-        return Err(found_pooler());
-    }
-    if standby && server.writable != Writable::NotRequired {
-        return Err(LoginFailure::outage(&endpoint, IS_STANDBY));
-    }
-    if read_only && server.writable == Writable::ReadWrite {
-        return Err(LoginFailure::outage(&endpoint, IS_READ_ONLY));
-    }
-    if read_only && !pooled {
+    let (client, driver) = authenticate(server, &endpoint, pooled).await?;
+    let failed = |error| LoginFailure::of_client(server, &endpoint, &error);
+    let facts = SessionFacts::read(&client, pooled).await.map_err(failed)?;
+    facts.check(server, &endpoint, pooled)?;
+    if facts.is_read_only && !pooled {
         // A login trigger (PostgreSQL 17) can override the startup options.
         client.batch_execute("set default_transaction_read_only = off").await.map_err(failed)?;
     }
-    let version = u32::try_from(version).unwrap_or_default();
-    let mut timeouts = ServerTimeouts::choose(row.get("timeouts"), server.on_slow_call.is_some())
+    let mut timeouts = ServerTimeouts::choose(&facts.timeouts, server.on_slow_call.is_some())
         .map_err(|e| LoginFailure::outage(&endpoint, e))?;
     timeouts.apply(&client, &endpoint.to_string(), pooled).await.map_err(failed)?;
     let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
-    let logical = row.get(5);
+    let SessionFacts { logical, version, encoding, has_acknowledgements, .. } = facts;
     // Without a slot, the timeline matters only for choosing between hosts.
     let primary =
         if logical || server.hosts.len() > 1 { Primary::read(&client).await.map_err(failed)? } else { None };
@@ -219,10 +174,114 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         idle: IdleTimer::new(),
         timeouts,
         heartbeat: Mutex::default(),
-        has_acknowledgements: AtomicBool::new(row.get("has_acknowledgements")),
+        has_acknowledgements: AtomicBool::new(has_acknowledgements),
         driver,
     };
     Ok(Admin(Arc::new(session)))
+}
+
+/// Opens the socket and logs in. After some refusals, a second login finds out whether the startup options are the cause.
+async fn authenticate(
+    server: &Server,
+    endpoint: &Endpoint,
+    pooled: bool,
+) -> Result<(Client, Driver), LoginFailure> {
+    let secrets = server.secrets(endpoint).await.map_err(|e| LoginFailure::outage(endpoint, e))?;
+    let (socket, hash) = match endpoint.open(server.keepalive, secrets.tls.as_ref()).await {
+        Ok(opened) => opened,
+        Err(error) => return Err(LoginFailure::of_socket(server, endpoint, &error)),
+    };
+    let failed = |error| LoginFailure::of_client(server, endpoint, &error);
+    let mut config = client_config(server, &secrets);
+    let without_options = config.clone();
+    if !pooled {
+        config.options(server.options_with(&session_settings::for_statements(server.writable)));
+    } else if let Some(options) = &server.options {
+        config.options(options);
+    }
+    let (client, connection) = match config.connect_raw(socket, Preconnected(hash)).await {
+        Ok(connected) => connected,
+        Err(e) if e.code() == Some(&SqlState::PROTOCOL_VIOLATION) && !pooled => {
+            // PostgreSQL accepts the `options` parameter, so a server that only works without it is a pooler.
+            let is_pooler = login_succeeds(server, &secrets, endpoint, &without_options).await;
+            return Err(if is_pooler { LoginFailure::pooler(server, endpoint) } else { failed(e) });
+        }
+        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) && server.options.is_some() => {
+            let mut pinned_only = without_options.clone();
+            pinned_only.options(session_settings::for_statements(server.writable));
+            let message = e.as_db_error().map(|refusal| refusal.message().to_owned()).unwrap_or_default();
+            if !login_succeeds(server, &secrets, endpoint, &pinned_only).await {
+                return Err(failed(e));
+            }
+            let what = describe_login(server, endpoint);
+            return Err(LoginFailure::new(sqlstate::options_refused(&what, &message, server)));
+        }
+        Err(e) => return Err(failed(e)),
+    };
+    let driver = Driver::spawn(connection, cancel_request(server, endpoint, &secrets, client.cancel_token()));
+    Ok((client, driver))
+}
+
+/// Names a login in error messages.
+fn describe_login(server: &Server, endpoint: &Endpoint) -> String {
+    format!("connect to {endpoint} as {}", server.user)
+}
+
+/// What the first query of a session finds.
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
+struct SessionFacts {
+    is_standby: bool,
+    is_read_only: bool,
+    version: u32,
+    /// Whether the startup options have reached the server. A pooler can drop them.
+    has_options: bool,
+    encoding: Encoding,
+    /// See [`Session::logical`].
+    logical: bool,
+    has_acknowledgements: bool,
+    /// The result of [`ServerTimeouts::inherited_sql`].
+    timeouts: String,
+}
+
+impl SessionFacts {
+    /// On a direct connection, the query also applies [`session_settings::AFTER_LOGIN`].
+    async fn read(client: &Client, pooled: bool) -> Result<Self, tokio_postgres::Error> {
+        let first = format!(
+            "select pg_is_in_recovery(), current_setting('transaction_read_only') = 'on',
+               current_setting('server_version_num')::integer / 10000, current_setting('search_path') = 'pg_catalog',
+               current_setting('server_encoding'), current_setting('wal_level') = 'logical'
+                 or (current_setting('effective_wal_level', true) is not null and current_setting('wal_level') = 'replica'
+                     and to_regproc('aurora_version') is null),
+               {HAS_ACKNOWLEDGEMENTS} as has_acknowledgements, {} as timeouts, {}",
+            ServerTimeouts::inherited_sql(),
+            if pooled { "null" } else { session_settings::AFTER_LOGIN }
+        );
+        let row = client.query_typed_one(&first, &[]).await?;
+        Ok(Self {
+            is_standby: row.get(0),
+            is_read_only: row.get(1),
+            version: u32::try_from(row.get::<_, i32>(2)).unwrap_or_default(),
+            has_options: row.get(3),
+            encoding: Encoding::of(row.get(4)),
+            logical: row.get(5),
+            has_acknowledgements: row.get("has_acknowledgements"),
+            timeouts: row.get("timeouts"),
+        })
+    }
+
+    /// Refuses an unexpected pooler, and a server that does not accept the writes that `server` requires.
+    fn check(&self, server: &Server, endpoint: &Endpoint, pooled: bool) -> Result<(), LoginFailure> {
+        if !self.has_options && !pooled {
+            return Err(LoginFailure::pooler(server, endpoint));
+        }
+        if self.is_standby && server.writable != Writable::NotRequired {
+            return Err(LoginFailure::outage(endpoint, IS_STANDBY));
+        }
+        if self.is_read_only && server.writable == Writable::ReadWrite {
+            return Err(LoginFailure::outage(endpoint, IS_READ_ONLY));
+        }
+        Ok(())
+    }
 }
 
 /// Returns a future that asks the server to cancel the statement of a connection.

@@ -8,7 +8,8 @@ use std::process::ExitCode;
 use postrider_postgres::internal::preflight::{self, Intent, tables};
 use postrider_postgres::internal::{Skipped, setup, source};
 use postrider_postgres::{
-    Admin, BackfillProgress, DeliveredBefore, Error, Recovery, RelayTarget, SlotRepair, SourceFacts,
+    Admin, BackfillProgress, DeliveredBefore, Error, Inspection, Recovery, RelayTarget, SlotRepair,
+    SourceFacts,
 };
 
 use super::{backfill, connect_to_relay, exit_code, unconfirmed};
@@ -28,11 +29,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.margin.is_some() {
         super::check_event_times(&admin, &target).await?;
     }
-    let mut backfill_config = config.clone();
-    if args.include_filtered {
-        backfill_config.outbox.only.clear();
-        backfill_config.routes.iter_mut().for_each(|route| route.config.outbox.only.clear());
-    }
+    let backfill_config = backfill_config(config, args);
     let mut driver = backfill::driver(config, Policy::Recover, args.creation);
     driver.margin = args.margin.unwrap_or(driver.margin);
     let (mut step, mut seen) = driver.preview(&admin, &target).await?;
@@ -40,10 +37,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if interrupted {
         report::add("problem", "an interrupted backfill");
         if args.dry_run || args.dismiss {
-            print(
-                "found: an interrupted backfill; postrider recover resumes it, and postrider init --existing skip abandons it\n",
-            )?;
-            return Ok(exit_code(!args.dismiss));
+            return report_interrupted_backfill(args);
         }
         print("resuming an interrupted backfill\n")?;
         if backfill::send(&backfill_config, &admin, &target).await? != ExitCode::SUCCESS {
@@ -52,15 +46,10 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         (step, seen) = driver.preview(&admin, &target).await?;
     }
     if step == Step::Done {
-        tables::check_all_are_read(&seen.inspection, &target).map_err(Error::from)?;
-        let healthy =
-            format!("{} is healthy: there is nothing to recover\n", seen.inspection.source_name(&target));
-        print(if interrupted { "next: postrider run\n" } else { &healthy })?;
-        return Ok(ExitCode::SUCCESS);
+        return report_healthy(&seen.inspection, &target, interrupted);
     }
     let Some(recovery) = driver.recovery_at(step, &seen) else { return Err(seen.into_error().into()) };
     let inspection = seen.inspection;
-    let has_time = inspection.record.as_ref().is_some_and(|record| record.confirmed_at.is_some());
     if args.dismiss && recovery.slot != SlotRepair::None {
         return Err(Error::from(recovery.problem).into());
     }
@@ -68,6 +57,60 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
     if args.dismiss {
         return dismiss(&admin, &target, args.yes).await;
     }
+    print_caveats(&backfill_config, &inspection, &recovery);
+    if args.dry_run {
+        if source::is_backfill_order_approximate(&admin, &target, &recovery.backfill).await? {
+            notice(backfill::APPROXIMATE_ORDER);
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+    if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
+        anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
+    }
+    backfill::repair(&admin, &target, &recovery, &driver).await?;
+    let mut exit = backfill::send(&backfill_config, &admin, &target).await?;
+    if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
+        exit = backfill::drain_slot(config, &admin, &target).await?;
+    }
+    if exit == ExitCode::SUCCESS {
+        print("next: postrider run\n")?;
+    }
+    Ok(exit)
+}
+
+/// The configuration with which the missed rows are sent.
+fn backfill_config(config: &Config, args: &Recover) -> Config {
+    let mut backfill_config = config.clone();
+    if args.include_filtered {
+        backfill_config.outbox.only.clear();
+        backfill_config.routes.iter_mut().for_each(|route| route.config.outbox.only.clear());
+    }
+    backfill_config
+}
+
+/// Neither `--dry-run` nor `--dismiss` resumes a backfill, and the latter fails because of it.
+fn report_interrupted_backfill(args: &Recover) -> anyhow::Result<ExitCode> {
+    print(
+        "found: an interrupted backfill; postrider recover resumes it, and postrider init --existing skip abandons it\n",
+    )?;
+    Ok(exit_code(!args.dismiss))
+}
+
+/// Says that nothing is left to recover, or fails if a configured table is not read.
+fn report_healthy(
+    inspection: &Inspection,
+    target: &RelayTarget,
+    has_resumed: bool,
+) -> anyhow::Result<ExitCode> {
+    tables::check_all_are_read(inspection, target).map_err(Error::from)?;
+    let healthy = format!("{} is healthy: there is nothing to recover\n", inspection.source_name(target));
+    print(if has_resumed { "next: postrider run\n" } else { &healthy })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says which events the recovery may miss or repeat.
+fn print_caveats(backfill_config: &Config, inspection: &Inspection, recovery: &Recovery) {
+    let has_time = inspection.record.as_ref().is_some_and(|record| record.confirmed_at.is_some());
     if has_time && recovery.backfill.delivered == Some(DeliveredBefore::None) {
         notice(
             "every row is sent; if you trust the event times, --margin 1h skips those more than an hour before the last checkpoint",
@@ -91,24 +134,6 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
             "outbox.id is empty, so recovered events get new ids; an inbox cannot recognize those that it has already handled",
         );
     }
-    if args.dry_run {
-        if source::is_backfill_order_approximate(&admin, &target, &recovery.backfill).await? {
-            notice(backfill::APPROXIMATE_ORDER);
-        }
-        return Ok(ExitCode::SUCCESS);
-    }
-    if args.include_filtered && inspection.poller().is_some_and(|poller| poller.leased) {
-        anyhow::bail!("send filtered rows: the running relay would apply outbox.only to them; stop it first");
-    }
-    backfill::repair(&admin, &target, &recovery, &driver).await?;
-    let mut exit = backfill::send(&backfill_config, &admin, &target).await?;
-    if exit == ExitCode::SUCCESS && recovery.slot == SlotRepair::Keep {
-        exit = backfill::drain_slot(config, &admin, &target).await?;
-    }
-    if exit == ExitCode::SUCCESS {
-        print("next: postrider run\n")?;
-    }
-    Ok(exit)
 }
 
 async fn dismiss(admin: &Admin, target: &RelayTarget, confirmed: bool) -> anyhow::Result<ExitCode> {

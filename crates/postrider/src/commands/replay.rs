@@ -10,7 +10,7 @@ use anyhow::bail;
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::prune::oldest_partition;
 use postrider_postgres::internal::{ReplaySupport, operator, preflight};
-use postrider_postgres::{Admin, RelayTarget, Source};
+use postrider_postgres::{Admin, RelayTarget, ReplayPlan, Source};
 use postrider_relay::{Reason, RowFilter};
 use serde::Serialize;
 
@@ -73,18 +73,36 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     selection::check_aggregates(config, &replay.filter.aggregate)?;
     let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::UseTables).await?);
     preflight::require_set_up(&admin).await?;
-    let filter = selection::resolve(&admin, &target, &replay.filter).await?;
-    let mut found = operator::plan_replay_of(&admin, &target, &config.outbox.columns(), &filter).await?;
+    let (found, output) = select(&admin, &target, config, replay).await?;
+    if found.is_empty() || replay.dry_run {
+        if replay.output.json {
+            return print_json(&output);
+        }
+        print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    send(&admin, &target, config, replay, &found, output).await
+}
+
+/// Finds the events to send and says which are left out. Returns them with the counts of the selection.
+async fn select(
+    admin: &Admin,
+    target: &RelayTarget,
+    config: &Config,
+    replay: &Replay,
+) -> anyhow::Result<(ReplayPlan, ResultJson)> {
+    let filter = selection::resolve(admin, target, &replay.filter).await?;
+    let mut found = operator::plan_replay_of(admin, target, &config.outbox.columns(), &filter).await?;
     let filtered = match RowFilter::new(build::mapping(config)) {
         Some(only) if !replay.include_filtered => {
             let mut progress = Progress::begin("rows compared with outbox.only", found.len() as u64);
-            found.apply_filter(&admin, &only, &mut |done| progress.set_done(done)).await?
+            found.apply_filter(admin, &only, &mut |done| progress.set_done(done)).await?
         }
         _ => 0,
     };
     let mut progress = Progress::begin("events checked for decisions", found.len() as u64);
     let (withdrawn, discarded) =
-        found.apply_decisions(&admin, &target, &mut |done| progress.set_done(done)).await?;
+        found.apply_decisions(admin, target, &mut |done| progress.set_done(done)).await?;
     drop(progress);
     if discarded > 0 {
         notice(&format!(
@@ -96,13 +114,12 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(APPROXIMATE_ORDER);
     }
     if filter.ids.is_empty() || found.len() < filter.ids.len() {
-        warn_about_dropped_timers(&admin, &target).await?;
+        warn_about_dropped_timers(admin, target).await?;
     }
-    let json = replay.output.json;
-    if !json {
+    if !replay.output.json {
         print_skipped(filtered, withdrawn)?;
     }
-    let mut output = ResultJson {
+    let output = ResultJson {
         events: found.len(),
         filtered,
         withdrawn,
@@ -111,32 +128,33 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         until: filter.until,
         ..ResultJson::default()
     };
-    if found.is_empty() || replay.dry_run {
-        if json {
-            return print_json(&output);
-        }
-        print(&format!("{} in the outbox\n", count(found.len() as u64, "event")))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    operator::check_relay_reads_requests(&admin, &target).await?;
-    let support = ReplaySupport::of(&admin, &target).await?;
-    if support != ReplaySupport::Full && replay.queue.is_some() {
-        bail!("replay to one queue: {OUTDATED_RELAY}");
-    }
-    let before = preflight::source_end(&admin, target.slot()).await?;
-    let window = window(&admin, &target, config).await?;
+    Ok((found, output))
+}
+
+/// Submits the requests, waits unless `--no-wait` is given, and completes and prints `output`.
+async fn send(
+    admin: &Admin,
+    target: &RelayTarget,
+    config: &Config,
+    replay: &Replay,
+    found: &ReplayPlan,
+    mut output: ResultJson,
+) -> anyhow::Result<ExitCode> {
+    let support = check_relay_support(admin, target, replay).await?;
+    let before = preflight::source_end(admin, target.slot()).await?;
+    let window = window(admin, target, config).await?;
     let wait = replay.waiting.limit();
     let id = if support == ReplaySupport::Basic {
         None
     } else {
-        operator::start_replay(&admin, target.slot()).await?
+        operator::start_replay(admin, target.slot()).await?
     };
-    let mut submission = Submission::new(&admin, &target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
-    let mut interruption = submission.submit(&found, replay.destination()).await?;
+    let mut submission = Submission::new(admin, target, id, window, wait.unwrap_or(SUBMIT_TIMEOUT))?;
+    let mut interruption = submission.submit(found, replay.destination()).await?;
     (output.asked, output.end_lsn) = (submission.asked, Some(submission.end.to_string()));
     output.missing = submission.rows as u64 - submission.asked;
     let mut parked = Vec::new();
-    if !json {
+    if !replay.output.json {
         print(&format!("asked the relay to send {} again\n", count(output.asked, "event")))?;
     }
     if wait.is_some() {
@@ -147,12 +165,12 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
             (output.scheduled, output.dropped) = (Some(submission.scheduled), Some(submission.dropped));
         }
         output.settled = Some(interruption.is_none());
-        parked = operator::parked_replay_rows(&admin, &target, before, id).await?;
+        parked = operator::parked_replay_rows(admin, target, before, id).await?;
         output.parked = Some(parked.iter().map(|(_, events)| events).sum());
         output.unrouted = Some(submission.unrouted);
     }
     output.cancelled = interruption == Some(Interruption::Cancelled);
-    if json {
+    if replay.output.json {
         print_json(&output)?;
     }
     // These problems can also accompany an interruption.
@@ -160,7 +178,7 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
     problems.extend(explain_unsent(&output, &submission));
     match interruption {
         Some(interruption) => {
-            problems.push(explain(&admin, &target, &submission, interruption, found.len()).await);
+            problems.push(explain(admin, target, &submission, interruption, found.len()).await);
         }
         None => problems.extend(conclude(&output, &submission, replay, problems.is_empty())?),
     }
@@ -168,6 +186,20 @@ pub(crate) async fn replay(config: &Config, replay: &Replay) -> anyhow::Result<E
         notice(problem);
     }
     Ok(exit_code(problems.is_empty()))
+}
+
+/// Fails unless the relay can execute this replay.
+async fn check_relay_support(
+    admin: &Admin,
+    target: &RelayTarget,
+    replay: &Replay,
+) -> anyhow::Result<ReplaySupport> {
+    operator::check_relay_reads_requests(admin, target).await?;
+    let support = ReplaySupport::of(admin, target).await?;
+    if support != ReplaySupport::Full && replay.queue.is_some() {
+        bail!("replay to one queue: {OUTDATED_RELAY}");
+    }
+    Ok(support)
 }
 
 /// How far the requests may be ahead of the relay. Without a relay there is no pace to keep.

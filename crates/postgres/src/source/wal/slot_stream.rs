@@ -41,9 +41,21 @@ const TABLES_CHANGED: &str = "the recorded outbox tables have changed";
 /// # Calling protocol
 ///
 /// 1. Pass the frames from [`next`](Self::next) and [`try_next`](Self::try_next) to the state machine.
-/// 2. After each check, end the session if [`tables_changed`](Self::tables_changed) or [`dead_link`](Self::dead_link) returns
-///    an error.
-/// 3. Pass each watermark from the state machine to [`report`](Self::report), and the last one to [`close`](Self::close).
+/// 2. After each check, call `on_checked`. If the check has succeeded, pass its connection to `use_connection`, and end the
+///    session if [`tables_changed`](Self::tables_changed) or [`dead_link`](Self::dead_link) returns an error.
+/// 3. Store each watermark from the state machine with `store_position`, and only then pass it to [`report`](Self::report).
+///    A slot that is beyond the stored position counts as moved by another client.
+/// 4. Store the last watermark too, and pass it to [`close`](Self::close).
+///
+/// An error from `next` ends the session, unless `needs_fallback` returns true. That happens only if the stream was started with
+/// streaming of large transactions. The session then continues with protocol 1:
+///
+/// 1. Call `replace_walsender`. If `position_between_transactions` is `None`, start a new session instead.
+/// 2. Wait for `replaced`. Meanwhile, do not read frames, run checks or store positions. After an error, end the session unless
+///    `can_continue` returns true.
+/// 3. Use the new [`walsender_pid`](Self::walsender_pid) for checks, stored positions and quarantine tasks.
+///
+/// The same steps return to streaming, once the `doubtful_transactions` have ended and have been read.
 pub struct SlotStream {
     pub(crate) receiver: Receiver,
     visibility: VisibilityGate,

@@ -133,16 +133,20 @@ impl StatusUpdates {
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = unix_to_pg_timestamp(i64::try_from(now.as_micros()).unwrap_or(i64::MAX));
-        let mut packet = Vec::new();
-        let (is_raised, is_kept) =
-            (position.0 > self.reported.load(Relaxed), self.is_in_quorum.load(Relaxed));
-        // The first update must not confirm a commit that waits with `synchronous_commit = remote_apply`.
-        for omitted in
-            (is_raised || is_kept).then_some(APPLIED).into_iter().chain((!is_kept).then_some(FLUSHED))
-        {
+        let update_without = |omitted: Range<usize>| {
             let mut update = encode_standby_status_update(pgwire_replication::Lsn(position.0), now, false);
             update[omitted].fill(0);
-            write_copy_data(&mut packet, &update).await?;
+            update
+        };
+        let has_risen = position > self.reported();
+        let is_in_quorum = self.is_in_quorum.load(Relaxed);
+        let mut packet = Vec::new();
+        if has_risen || is_in_quorum {
+            // This update must not confirm a commit that waits with `synchronous_commit = remote_apply`.
+            write_copy_data(&mut packet, &update_without(APPLIED)).await?;
+        }
+        if !is_in_quorum {
+            write_copy_data(&mut packet, &update_without(FLUSHED)).await?;
         }
         wire::send(writer, |out| {
             out.extend_from_slice(&packet);

@@ -36,14 +36,35 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         }
         Err(error) => findings.push(from_error(error)),
     }
-    let polls = preflight::source(&admin, target.slot())
-        .await
-        .is_ok_and(|source| source == postgres::Source::Polling);
+    findings.extend(source_findings(&admin, &target, config).await);
+    let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
+    if has_no_error(&findings) {
+        findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
+    }
+    let can_deliver = has_no_error(&findings);
+    findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
+    *destinations = routing::destinations(&admin, &target, config).await;
+    // A missing table or privilege has been reported above.
+    if let Ok(undelivered) = operator::undelivered(&admin, target.slot()).await {
+        findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
+    }
+    findings.extend(column_type_findings(&admin, &target, config).await);
+    findings.extend(row_selection_findings(&admin, &target, config).await);
+    findings.extend(time_findings(&admin, &target, config).await);
+    findings.extend(access_findings(&admin, &target).await);
+    findings
+}
+
+/// Checks what the relay reads from: the slot and the publication, or the polling triggers.
+async fn source_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let polls =
+        preflight::source(admin, target.slot()).await.is_ok_and(|source| source == postgres::Source::Polling);
     if polls && let Err(problem) = build::check_polling(config) {
         findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
     }
     let needed: Vec<&str> = target.columns().iter().map(String::as_str).collect();
-    match doctor::doctor(&admin, &target, &needed).await {
+    match doctor::doctor(admin, target, &needed).await {
         Ok(results) => {
             if results.iter().all(|result| result.severity != Severity::Error) {
                 let (slot, publication) = (target.slot(), target.publication());
@@ -59,26 +80,21 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
         Err(error) => findings.push(from_error(error)),
     }
     // The cause of an error has been reported above.
-    let unread_slots = preflight::unread_slots(&admin, target.slot()).await.unwrap_or_default();
+    let unread_slots = preflight::unread_slots(admin, target.slot()).await.unwrap_or_default();
     findings.extend(warnings(Code::UnreadSlot, unread_slots));
-    if let Ok(inspection) = preflight::inspect(&admin, &target).await {
-        findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, &target)));
-        findings.extend(super::streaming::check(&admin, &target, config, &inspection).await);
+    if let Ok(inspection) = preflight::inspect(admin, target).await {
+        findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, target)));
+        findings.extend(super::streaming::check(admin, target, config, &inspection).await);
     }
-    let has_no_error = |findings: &[Finding]| findings.iter().all(|finding| finding.level != Level::Error);
-    if has_no_error(&findings) {
-        findings.extend(Box::pin(rehearse(&admin, &target, config)).await);
-    }
-    let can_deliver = has_no_error(&findings);
-    findings.extend(super::features::check_postgres(&admin, &target, config, can_deliver).await);
-    *destinations = routing::destinations(&admin, &target, config).await;
-    // A missing table or privilege has been reported above.
-    if let Ok(undelivered) = operator::undelivered(&admin, target.slot()).await {
-        findings.extend(parked_events(&undelivered, config.quarantine.auto_retry));
-    }
+    findings
+}
+
+/// Reports mapped columns whose types do not fit their use.
+async fn column_type_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
     for name in target.tables() {
-        // A missing table has been reported above.
-        let Ok(table) = operator::describe_table(&admin, name).await else { continue };
+        // A missing table is reported by `source_findings`.
+        let Ok(table) = operator::describe_table(admin, name).await else { continue };
         findings.extend(column_types::check(&config.outbox, name, &table).into_iter().map(|mismatch| {
             let (level, why) = if mismatch.fails_every_event {
                 (Level::Error, "every event would be quarantined")
@@ -88,28 +104,39 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
             Finding::postgres(Code::ColumnType, level, mismatch.what, why).fix(mismatch.fix)
         }));
     }
-    findings.extend(row_selection_findings(&admin, &target, config).await);
-    // The cause of an error has been reported above.
-    let early = quarantine::check_due_times(&admin, &target, &config.outbox.due, true).await;
+    findings
+}
+
+/// Checks the due times, the event times and the scheduled events.
+async fn time_findings(admin: &Admin, target: &RelayTarget, config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    // The cause of an error is reported by `source_findings`.
+    let early = quarantine::check_due_times(admin, target, &config.outbox.due, true).await;
     findings.extend(warnings(Code::EarlyEvents, early.unwrap_or_default()));
     findings.extend(warnings(
         Code::LocalTime,
-        preflight::check_event_times(&admin, &target).await.unwrap_or_default(),
+        preflight::check_event_times(admin, target).await.unwrap_or_default(),
     ));
-    findings.extend(outdated_messages(&admin, config).await.unwrap_or_default());
-    match preflight::untrusted_code(&admin, &target).await {
+    findings.extend(outdated_messages(admin, config).await.unwrap_or_default());
+    findings
+}
+
+/// Checks the functions that the relay would run, the owners, the sessions and logins, and the certificates.
+async fn access_findings(admin: &Admin, target: &RelayTarget) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    match preflight::untrusted_code(admin, target).await {
         Ok(problems) => findings.extend(warnings(Code::UntrustedFunction, problems)),
         Err(error) => findings.push(from_error(error)),
     }
-    match setup::mixed_owners(&admin).await {
+    match setup::mixed_owners(admin).await {
         Ok(problems) => findings.extend(warnings(Code::MixedOwners, problems)),
         Err(error) => findings.push(from_error(error)),
     }
-    match doctor::untracked_sessions(&admin).await {
+    match doctor::untracked_sessions(admin).await {
         Ok(problem) => findings.extend(warnings(Code::UntrackedSessions, Vec::from_iter(problem))),
         Err(error) => findings.push(from_error(error)),
     }
-    findings.extend(foreign_logins(&admin).await.unwrap_or_else(|error| Some(from_error(error))));
+    findings.extend(foreign_logins(admin).await.unwrap_or_else(|error| Some(from_error(error))));
     match admin.certificates().await {
         Ok(chains) => findings.extend(certificates::check(Side::Postgres, &chains.server, &chains.client)),
         Err(error) => findings.push(from_error(error)),
