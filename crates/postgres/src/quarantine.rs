@@ -98,6 +98,15 @@ impl Quarantine {
         Ok(Quarantine { lease: Some(holder), ..Self::connect(server, target, None).await? })
     }
 
+    /// Runs further tasks on behalf of this walsender, as after [`Self::connect`]. This also makes the connection usable after
+    /// an error that satisfies [`Error::is_session_over`], because such a task has been rolled back.
+    #[doc(hidden)]
+    pub fn continue_with(&mut self, walsender_pid: Option<i32>) {
+        self.is_session_recorded &= self.walsender_pid == walsender_pid;
+        self.walsender_pid = walsender_pid;
+        self.clean = !self.admin.0.client.is_in_transaction();
+    }
+
     /// Runs one task and commits it. Tasks are idempotent.
     ///
     /// If the slot is no longer held by this session, nothing is written and the error satisfies

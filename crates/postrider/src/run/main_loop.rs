@@ -259,10 +259,8 @@ impl<S: EventSource> MainLoop<S> {
                 self.relay.on_slot_check(self.now(), id, checked);
             }
             SourceEvent::FenceChanged(fence) => {
-                if let SessionState::Open(session) = &mut self.session
-                    && let Some(cancelled) = session.quarantine.change_fence(fence)
-                {
-                    self.relay.on_task_result(self.now(), cancelled, None);
+                if let SessionState::Open(session) = &mut self.session {
+                    session.quarantine.change_fence(fence);
                 }
             }
             SourceEvent::CutOff => {

@@ -1,6 +1,7 @@
 //! Transactions that the server streams before their commit, and the fallback to protocol 1.
 
 mod fallback;
+mod full_server;
 mod migrations;
 mod obstacles;
 mod random;

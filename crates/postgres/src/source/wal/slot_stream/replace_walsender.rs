@@ -9,9 +9,13 @@
 //! - A command that is already waiting for the relay sees an advisory lock of the new walsender, and keeps waiting.
 //!
 //! If another relay takes the slot all the same, the replacement fails, and the session ends as it does when a connection is lost.
+//!
+//! A server without a free connection would not admit a new session either. The replacement then locks the row on the session's
+//! SQL connection. If a second walsender is refused too, a fallback ends the old one before it logs in again.
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use postrider_relay::{Frame, Lsn};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -21,7 +25,6 @@ use super::SlotStream;
 use crate::connect::admin::Admin;
 use crate::connect::client::Parameter;
 use crate::connect::replication::ReplicationConnection;
-use crate::connect::server::Server;
 use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::Operation;
 use crate::connect::wire::WireError;
@@ -44,6 +47,8 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(15);
 const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 /// This is much shorter than the time that a standby relay needs to take a free slot.
 const SLOT_POLL: Duration = Duration::from_millis(2);
+/// The pause between logins while the old walsender, which has left the slot, still counts against a limit.
+const LOGIN_PAUSE: Duration = Duration::from_millis(50);
 
 /// The task that returns the receiver of the new walsender, unless an obstacle keeps it from starting one.
 pub(super) type ReplacementTask = JoinSet<Result<Result<Receiver, Obstacle>, Error>>;
@@ -88,13 +93,15 @@ impl SlotStream {
     }
 
     /// Starts to replace the walsender with one that uses `protocol`. The stream must be between two transactions, and must not
-    /// be read until [`Self::replaced`] has returned.
+    /// be read until [`Self::replaced`] has returned. Until then, nothing may write on the session's SQL connection, because
+    /// the replacement can have a transaction open on it.
     pub fn replace_walsender(&mut self, protocol: Protocol) {
         let start = self.position_between_transactions().expect("no transaction is being received");
         let (admin, connection) = (self.session.admin(), self.session.connection.clone());
-        let (server, target) = (admin.pinned_server(), self.session.target.clone());
+        let target = self.session.target.clone();
         let scope = Scope::new(&admin, &target, self.session.coverage.as_ref(), start);
-        let replacement = Replacement { server, target, old_pid: self.walsender_pid(), protocol, start };
+        let replacement =
+            Replacement { session_admin: admin, target, old_pid: self.walsender_pid(), protocol, start };
         let (finish_old, report_every) = (self.receiver.finish(), self.session.report_every);
         self.replacement.insert(JoinSet::new()).spawn(async move {
             let streamed = match StreamedTransactions::prepare(protocol, &connection, scope).await {
@@ -132,8 +139,8 @@ impl SlotStream {
 
 /// The inputs of a replacement.
 struct Replacement {
-    /// Reaches the session's server and no other.
-    server: Server,
+    /// The session's SQL connection, which outlives the replacement.
+    session_admin: Admin,
     target: RelayTarget,
     old_pid: i32,
     protocol: Protocol,
@@ -153,35 +160,92 @@ impl Replacement {
     }
 
     async fn take_slot(&self, finish_old: impl Future<Output = ()>) -> Result<Walsender, Error> {
-        let failed = |error: WireError| Error::outage(WHAT, error);
-        let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
-        let admin = Admin::connect(&self.server).await?;
+        // The walsender logs in first, because only the SQL connection has a substitute.
+        let spare = self.log_in_walsender().await;
+        let (admin, is_server_full) = match Admin::connect(&self.session_admin.pinned_server()).await {
+            Err(error) if error.is_too_many_connections() => (self.session_admin.clone(), true),
+            login => (login?, false),
+        };
+        // The return to streaming can wait, so it never gives up a working walsender without a successor.
+        let may_end_old_first = is_server_full && self.protocol == Protocol::AtCommit;
+        let spare = match spare {
+            Err(error) if may_end_old_first && error.is_too_many_connections() => None,
+            login => Some(login?),
+        };
         let has_decisions = SchemaLevel::read(&admin).await? >= SchemaLevel::DECISIONS;
-        let mut connection = ReplicationConnection::open(&admin).await.map_err(failed)?;
-        let announce = format!(
-            "select pg_advisory_lock_shared({KEY}, hashtext({})), {LIMIT_IDLE_SESSION}",
-            literal(slot)
-        );
-        connection.query(&announce).await.map_err(failed)?;
 
+        let _rollback = RollbackOnDrop(&admin);
         self.lock_relay(&admin).await?;
-        timeout(FINISH_TIMEOUT, finish_old).await.ok();
-        let terminate = format!(
-            "select pg_terminate_backend(active_pid) from pg_replication_slots
-             where slot_name = {} and active_pid = {old_pid}",
-            literal(slot)
-        );
-        while !connection.query(&terminate).await.map_err(failed)?.is_empty() {
-            sleep(SLOT_POLL).await;
-        }
+        let connection = match spare {
+            Some(connection) => self.end_old(connection, finish_old).await?,
+            None => self.end_old_and_log_in(&admin, finish_old).await?,
+        };
         let walsender =
             Walsender::start(connection, &self.target, self.start, self.protocol).await.map_err(failed)?;
+        // The address may have led the new walsender to another server than the session's.
+        self.lock_row_of(&admin, walsender.pid).await?;
         if has_decisions {
             let statement = include_str!("replace_walsender/continue_session.sql");
+            let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
             admin.execute_with(WHAT, Operation::Relay, statement, &[slot, &old_pid]).await?;
         }
         admin.end(WHAT, "commit").await?;
         Ok(walsender)
+    }
+
+    /// Opens the new walsender's connection, and takes the advisory lock on it.
+    async fn log_in_walsender(&self) -> Result<ReplicationConnection, Error> {
+        let mut connection = ReplicationConnection::open(&self.session_admin).await.map_err(failed)?;
+        let announce = format!("select pg_advisory_lock_shared({}), {LIMIT_IDLE_SESSION}", self.lock_keys());
+        connection.query(&announce).await.map_err(failed)?;
+        Ok(connection)
+    }
+
+    /// Ends the old walsender, and returns `successor` once the slot is free.
+    async fn end_old(
+        &self,
+        mut successor: ReplicationConnection,
+        finish_old: impl Future<Output = ()>,
+    ) -> Result<ReplicationConnection, Error> {
+        timeout(FINISH_TIMEOUT, finish_old).await.ok();
+        while !successor.query(&self.terminate_statement()).await.map_err(failed)?.is_empty() {
+            sleep(SLOT_POLL).await;
+        }
+        Ok(successor)
+    }
+
+    /// Ends the old walsender to make room for the new one. The transaction on `admin` has the advisory lock meanwhile.
+    async fn end_old_and_log_in(
+        &self,
+        admin: &Admin,
+        finish_old: impl Future<Output = ()>,
+    ) -> Result<ReplicationConnection, Error> {
+        let announce = format!("select pg_advisory_xact_lock_shared({})", self.lock_keys());
+        admin.batch(WHAT, Operation::Relay, &announce).await?;
+        timeout(FINISH_TIMEOUT, finish_old).await.ok();
+        while admin.exists(WHAT, Operation::Relay, &self.terminate_statement(), &[]).await? {
+            sleep(SLOT_POLL).await;
+        }
+        loop {
+            match self.log_in_walsender().await {
+                Err(error) if error.is_too_many_connections() => sleep(LOGIN_PAUSE).await,
+                login => return login,
+            }
+        }
+    }
+
+    fn lock_keys(&self) -> String {
+        format!("{KEY}, hashtext({})", literal(self.target.slot()))
+    }
+
+    /// A statement that terminates the old walsender, and returns a row as long as that has the slot.
+    fn terminate_statement(&self) -> String {
+        format!(
+            "select pg_terminate_backend(active_pid) from pg_replication_slots
+             where slot_name = {} and active_pid = {}",
+            literal(self.target.slot()),
+            self.old_pid
+        )
     }
 
     /// Begins the transaction that locks the relay's row. Fails if another relay has had the slot since the old walsender.
@@ -192,14 +256,36 @@ impl Replacement {
             REPLACEMENT_TIMEOUT.as_millis()
         );
         admin.batch(WHAT, Operation::Relay, &settings).await?;
-        let (slot, old_pid) = (self.target.slot(), self.old_pid.to_string());
-        let parameters: [Parameter<'_>; 2] = [(&slot, Type::TEXT), (&old_pid, Type::TEXT)];
+        self.lock_row_of(admin, self.old_pid).await
+    }
+
+    /// Locks the relay's row. Fails unless this walsender has the slot, or was the last one that a relay has used.
+    async fn lock_row_of(&self, admin: &Admin, walsender_pid: i32) -> Result<(), Error> {
+        let (slot, pid) = (self.target.slot(), walsender_pid.to_string());
+        let parameters: [Parameter<'_>; 2] = [(&slot, Type::TEXT), (&pid, Type::TEXT)];
         let lock = include_str!("replace_walsender/lock_relay.sql");
         let rows = admin.query_within(WHAT, Operation::Relay, REPLACEMENT_TIMEOUT, lock, &parameters).await?;
         if rows.first().is_some_and(|row| row.get("is_ours")) {
             Ok(())
         } else {
             Err(Error::outage(WHAT, "another session may have used the slot"))
+        }
+    }
+}
+
+fn failed(error: WireError) -> Error {
+    Error::outage(WHAT, error)
+}
+
+/// Ends the transaction of a replacement that has failed or timed out, because the session may continue to use the connection.
+struct RollbackOnDrop<'a>(&'a Admin);
+
+impl Drop for RollbackOnDrop<'_> {
+    fn drop(&mut self) {
+        let Self(admin) = self;
+        if admin.0.client.is_in_transaction() {
+            // The first poll sends the statement.
+            let _ = admin.0.client.end("rollback").now_or_never();
         }
     }
 }

@@ -131,6 +131,11 @@ impl Acknowledger {
         None
     }
 
+    /// Abandons a running store, so that it sends no further statement. The next [`Self::proceed`] repeats it.
+    pub(super) fn interrupt(&mut self) {
+        self.is_due |= self.storing.take().is_some();
+    }
+
     /// Stores the last watermark of the session. Returns it if it may be acknowledged.
     pub(super) async fn finish(
         mut self,

@@ -42,7 +42,9 @@ impl SlotSession {
             Phase::Blocked(unsendable) => (None, Some(unsendable.upkeep(memory.acknowledged()))),
             _ => return,
         };
-        let (server, target, mut admin) = (self.server.clone(), self.target.clone(), self.admin.take());
+        let (server, target) = (self.server.clone(), self.target.clone());
+        // A fallback or the next check can cancel this one, and the server may then have no room for a new login.
+        let mut admin = if self.is_reading() { self.admin.clone() } else { self.admin.take() };
         let driver = Arc::clone(&self.settings.driver);
         let lagging = walsender_pid.filter(|_| self.stall.is_waiting());
         let awaited = memory.protocol.awaited_transactions().to_vec();

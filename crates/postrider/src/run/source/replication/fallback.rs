@@ -35,9 +35,11 @@ impl SlotSession {
             return Err(cause);
         }
         info!("streaming of large transactions is paused, and the server reads the WAL again: {cause}");
-        reading.stream.replace_walsender(Protocol::AtCommit);
+        reading.replace_walsender(Protocol::AtCommit);
         // The check would find that the old walsender has left the slot.
         self.running_check = None;
+        // If a check has already failed for that reason, its connection still works, and a new login may be refused.
+        self.admin.get_or_insert_with(|| reading.acks.admin.clone());
         Ok(())
     }
 
@@ -50,7 +52,7 @@ impl SlotSession {
                 .protocol
                 .on_checked(Instant::now(), Positions { restart, read, wal_end: inspection.wal_lsn })
         {
-            reading.stream.replace_walsender(memory.protocol.current());
+            reading.replace_walsender(memory.protocol.current());
         }
     }
 

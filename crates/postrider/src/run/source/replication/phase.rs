@@ -1,7 +1,7 @@
 //! The phases of a replication session, and what each of them waits for.
 
 use futures_util::future::BoxFuture;
-use postrider_postgres::internal::source::Replaced;
+use postrider_postgres::internal::source::{Protocol, Replaced};
 use postrider_postgres::{Error, SlotStream};
 use postrider_relay::Frame;
 
@@ -23,6 +23,14 @@ pub(super) enum Phase {
 pub(super) struct Reading {
     pub(super) stream: SlotStream,
     pub(super) acks: Acknowledger,
+}
+
+impl Reading {
+    pub(super) fn replace_walsender(&mut self, protocol: Protocol) {
+        // A store inside the replacement's transaction would be acknowledged before it is committed.
+        self.acks.interrupt();
+        self.stream.replace_walsender(protocol);
+    }
 }
 
 /// What a [`Phase`] has been waiting for.

@@ -46,7 +46,8 @@ pub(super) struct SlotSession {
     pub(super) phase: Phase,
     /// The rows that the session sends in place of the slot's events.
     pub(super) backfill: Option<BackfillReader>,
-    /// The SQL connection. A running check takes it and hands it back.
+    /// The SQL connection, unless the last check has failed on it. In [`Phase::Blocked`], a running check takes it and hands
+    /// it back.
     pub(super) admin: Option<Admin>,
     pub(super) running_check: Option<(CheckId, BoxFuture<'static, CheckResult>)>,
     /// The latest check, which is repeated if the walsender's exit left it unanswered.
