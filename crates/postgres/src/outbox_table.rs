@@ -100,6 +100,8 @@ pub(crate) struct Column {
     pub(crate) name: String,
     /// The type's OID. For a domain, the OID of its base type.
     pub(crate) type_id: u32,
+    /// Its `attnum`, which survives a change of its name or type.
+    pub(crate) number: i16,
 }
 
 impl Column {
@@ -127,7 +129,8 @@ with recursive base as (
   union all
   select b.outbox, b.attnum, b.attname, t.typbasetype, b.attnotnull
   from base b join pg_type t on t.oid = b.type and t.typtype = 'd')
-select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class c where c.oid = b.outbox), b.attnotnull
+select b.outbox, b.attname::text, b.type, (select c.relkind = 'p' from pg_class c where c.oid = b.outbox), b.attnotnull,
+  b.attnum
 from base b join pg_type t on t.oid = b.type and t.typtype <> 'd'
 order by b.attnum";
 
@@ -162,7 +165,11 @@ pub(crate) async fn describe_outbox(
 ) -> Result<Option<Outbox>, Error> {
     let names = [name.schema.as_str(), name.table.as_str()];
     let rows = admin.query("inspect the outbox", Operation::Relay, COLUMNS, &names).await?;
-    let column = |row: &tokio_postgres::Row| Column { name: row.get(1), type_id: row.get(2) };
+    let column = |row: &tokio_postgres::Row| Column {
+        name: row.get(1),
+        type_id: row.get(2),
+        number: row.get("attnum"),
+    };
     let Some(first) = rows.first() else { return Ok(None) };
     Ok(Some(Outbox {
         name: name.clone(),

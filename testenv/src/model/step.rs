@@ -171,7 +171,8 @@ words! {
         Vacuum = "vacuum-full",
         /// A change of a column's type, which rewrites the table.
         Alter = "alter-column",
-        /// A migration makes a new column the primary key, and renames that of [`Feature::SerialKey`]. This needs a mark.
+        /// A migration makes a new column the primary key, and renames that of [`Feature::SerialKey`]. It also moves a
+        /// mapped column to the end of the table. This needs a mark.
         ReplaceKey = "replace-key",
         Prune = "prune",
         Crash = "crash-postgres",

@@ -38,7 +38,8 @@ struct Found {
     ready: Vec<(usize, Row)>,
 }
 
-/// Returns an outcome for each of the `receipts`. They have the columns of `key`, and either all or none were read from events.
+/// Returns an outcome for each of the `receipts`. They have the columns of `key` and have hashed the same columns, and
+/// either all or none were read from events.
 pub(super) async fn apply(
     table: &Table<'_>,
     key: &TableKey,
@@ -46,7 +47,7 @@ pub(super) async fn apply(
     progress: &mut RelayProgress,
     budget: &mut Budget,
 ) -> Result<Vec<Outcome>, Error> {
-    let statement = search_statement(table, key, receipts[0].hash.is_some(), progress).await?;
+    let statement = search_statement(table, key, &receipts[0], progress).await?;
     let found = match search(table, &statement, receipts).await {
         Ok(found) => found,
         Err(error) => return Err(with_schema_grants(table, key, error).await),
@@ -84,7 +85,7 @@ pub(super) async fn apply(
 async fn search_statement(
     table: &Table<'_>,
     key: &TableKey,
-    is_from_events: bool,
+    example: &RowKey,
     progress: &mut RelayProgress,
 ) -> Result<String, Error> {
     let Table { admin, target, outbox, mark, .. } = table;
@@ -101,6 +102,7 @@ async fn search_statement(
     };
     // A receipt says nothing about another relay, and one that was taken from the table may name a pending event.
     let is_shared = !table.query(IS_SHARED, &[target.slot(), &outbox.oid.to_string()]).await?.is_empty();
+    let is_from_events = example.hash.is_some();
     let is_ready = match (is_from_events, is_shared) {
         (true, false) => format!("not {is_stored}"),
         (true, true) => progress.finished_rows(table).await?,
@@ -122,7 +124,7 @@ async fn search_statement(
         mark.is_marked,
         mark.is_unmarked,
         key.join(admin, outbox).await?,
-        key.content.matches("given.row_key"),
+        key.content.matches_like(example, "given.row_key"),
     ))
 }
 

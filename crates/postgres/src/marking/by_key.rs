@@ -17,6 +17,16 @@ struct Group<'a> {
     keys: Vec<RowKey>,
     /// The index of each key in the batch.
     indexes: Vec<usize>,
+    /// See [`Located::is_guess`].
+    is_guess: bool,
+}
+
+/// A receipt's table, and a key whose columns exist there.
+struct Located<'a> {
+    table: &'a Table<'a>,
+    key: RowKey,
+    /// The key's column may have other values than the one that it replaces, so a row that is not found may still exist.
+    is_guess: bool,
 }
 
 /// Marks the rows, and returns an outcome for each key. `None` stands for a malformed one.
@@ -29,13 +39,15 @@ pub(super) async fn mark(
     let (mut outcomes, mut groups) = (vec![Outcome::Postponed; keys.len()], Vec::<Group<'_>>::new());
     for (at, key) in keys.iter().enumerate() {
         match locate(tables, key.as_ref()) {
-            Ok((table, key)) => match groups.iter_mut().find(|group| group.accepts(table, &key)) {
-                Some(group) => {
-                    group.keys.push(key);
+            Ok(located) => {
+                if let Some(group) = groups.iter_mut().find(|group| group.accepts(&located)) {
+                    group.keys.push(located.key);
                     group.indexes.push(at);
+                } else {
+                    let Located { table, key, is_guess } = located;
+                    groups.push(Group { table, keys: vec![key], indexes: vec![at], is_guess });
                 }
-                None => groups.push(Group { table, keys: vec![key], indexes: vec![at] }),
-            },
+            }
             Err(outcome) => outcomes[at] = outcome,
         }
     }
@@ -47,32 +59,63 @@ pub(super) async fn mark(
             budget.count_failed_statement();
             vec![Outcome::Failed(error.to_string()); group.keys.len()]
         });
-        for ((at, key), outcome) in group.indexes.iter().zip(&group.keys).zip(results) {
-            // A hash that cannot be computed again does not show that the content is unsent.
-            let is_unknown = outcome == Outcome::Dropped(DropCause::ChangedContent)
-                && key.columns.iter().flatten().any(|name| group.table.outbox.find_column(name).is_none());
-            outcomes[*at] = if is_unknown { Outcome::Dropped(DropCause::DroppedColumn) } else { outcome };
+        for (at, outcome) in group.indexes.iter().zip(results) {
+            outcomes[*at] = match outcome {
+                Outcome::Missing if group.is_guess => without_key(group.table),
+                Outcome::Dropped(cause) => drop_or_retry(group.table, cause),
+                outcome => outcome,
+            };
         }
     }
     outcomes
 }
 
-/// Returns the receipt's table and a key whose columns exist there, or else the receipt's outcome.
-fn locate<'a>(tables: &'a [Table<'a>], key: Option<&RowKey>) -> Result<(&'a Table<'a>, RowKey), Outcome> {
+/// Keeps the receipt while the settings do not suit the table, because the next deployment may be able to apply it.
+fn drop_or_retry(table: &Table<'_>, cause: DropCause) -> Outcome {
+    match table.missing_column() {
+        Some(column) => Outcome::Failed(format!(
+            "the table {} has no column {column:?}; name the right column in the [outbox] section",
+            table.outbox.name
+        )),
+        None => Outcome::Dropped(cause),
+    }
+}
+
+/// The outcome of a receipt whose key is of no use. In a table without a unique key, the inference finds the row.
+fn without_key(table: &Table<'_>) -> Outcome {
+    if table.unique_key().is_none() { Outcome::Done } else { drop_or_retry(table, DropCause::UnusableKey) }
+}
+
+/// Decides how the receipt's row is looked up, or else returns the receipt's outcome.
+fn locate<'a>(tables: &'a [Table<'a>], key: Option<&RowKey>) -> Result<Located<'a>, Outcome> {
     let key = key.ok_or(Outcome::Dropped(DropCause::UnusableKey))?;
     let by_name = tables.iter().find(|table| table.outbox.name.to_string() == key.table);
     let table = by_name
         .or_else(|| tables.iter().find(|table| table.outbox.oid == key.oid))
         .ok_or(Outcome::Unlisted)?;
+    let with_id = RowKey { id: key.id.clone().or_else(|| id_in_key(table, key)), ..key.clone() };
     if !key.key.is_empty() && key.key.keys().all(|name| table.outbox.find_column(name).is_some()) {
-        return Ok((table, key.clone()));
+        return Ok(Located { table, key: with_id, is_guess: false });
     }
-    match by_id(table, key) {
-        Some(key) => Ok((table, key)),
-        // The inference finds the row.
-        None if table.unique_key().is_none() => Err(Outcome::Done),
-        None => Err(Outcome::Dropped(DropCause::UnusableKey)),
+    let renamed = table.key.as_ref().and_then(|present| present.content.layout.with_renamed_key(&with_id));
+    if let Some(key) = renamed.or_else(|| by_id(table, key)) {
+        return Ok(Located { table, key, is_guess: false });
     }
+    let key = by_id(table, &with_id).ok_or_else(|| without_key(table))?;
+    Ok(Located { table, key, is_guess: true })
+}
+
+/// The event's id, if the key has it under a former name of the id column.
+fn id_in_key(table: &Table<'_>, receipt: &RowKey) -> Option<String> {
+    let id = table.outbox.mapped_column(Role::Id).filter(|id| !receipt.key.contains_key(&id.name))?;
+    let Some(listed) = &receipt.columns else {
+        // Release 0.8 listed no columns, so any column of the key that is gone may have been the id.
+        let lost = receipt.key.iter().find(|(name, _)| table.outbox.find_column(name).is_none());
+        return lost.map(|(_, value)| value.clone());
+    };
+    let present = table.key.as_ref()?.content.layout.hashed_columns(receipt);
+    let at = present.iter().position(|name| *name == Some(id.name.as_str()))?;
+    receipt.key.get(&listed[at]).cloned()
 }
 
 /// Replaces the key with the event's id. That need not be unique, so it identifies a row only together with a hash.
@@ -84,11 +127,13 @@ fn by_id(table: &Table<'_>, key: &RowKey) -> Option<RowKey> {
 }
 
 impl Group<'_> {
-    fn accepts(&self, table: &Table<'_>, key: &RowKey) -> bool {
+    fn accepts(&self, Located { table, key, is_guess }: &Located<'_>) -> bool {
         let first = &self.keys[0];
         self.table.outbox.oid == table.outbox.oid
             && first.key.keys().eq(key.key.keys())
             && first.hash.is_some() == key.hash.is_some()
+            && (first.oid, &first.columns, &first.origins) == (key.oid, &key.columns, &key.origins)
+            && self.is_guess == *is_guess
     }
 
     async fn mark(&self, progress: &mut RelayProgress, budget: &mut Budget) -> Result<Vec<Outcome>, Error> {

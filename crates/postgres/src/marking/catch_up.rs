@@ -35,8 +35,7 @@ pub(super) async fn issue_receipts(
         let Some(finished) = finished_rows(table, history).await? else { continue };
         // `slot advance` may have given up a row that is too large to print, and other encodings may not convert to UTF-8.
         let can_hash = admin.0.encoding != Encoding::Other && ranges.iter().all(|range| range.from == 0);
-        let row_key =
-            if can_hash { format!("{} || {}", key.of_row(), key.content.as_adopted()) } else { key.of_row() };
+        let row_key = if can_hash { key.of_row_with_hash() } else { key.of_row() };
         let insert = format!(
             "insert into postrider.receipt (slot, retry_at, row_key)
              select $1, now(), {row_key} from {} o where {} and ({finished}) and not {} limit {}",

@@ -41,7 +41,6 @@ impl Outcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DropCause {
     ChangedContent,
-    DroppedColumn,
     UnusableKey,
     UnlistedTable,
     TooMany,
@@ -60,9 +59,6 @@ impl DropCause {
         let what = match self {
             Self::ChangedContent => {
                 format!("{table} has unsent rows, which were changed after their events were read")
-            }
-            Self::DroppedColumn => {
-                format!("delivered rows stay unmarked, because {table} has lost a column of their content")
             }
             Self::UnusableKey => {
                 format!(

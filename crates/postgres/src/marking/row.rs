@@ -3,3 +3,4 @@
 pub(crate) mod content;
 pub(crate) mod key;
 pub(crate) mod mark;
+pub(crate) mod origin;

@@ -35,10 +35,10 @@ pub(super) async fn adopt(admin: &Admin, target: &RelayTarget, tables: &[Table<'
     let matches = tables.iter().filter_map(|table| {
         let (outbox, key) = (&table.outbox, table.unique_key()?);
         Some(format!(
-            "select q.*, {} || {} as row_key from {} o, lateral (
+            "select q.*, {} as row_key from {} o, lateral (
                select q.commit_lsn, q.index {} and {lacks_key} and (q.aggregate_id <> ({})::text) is not true) q
              where {}",
-            key.of_row(), key.content.as_adopted(), outbox.from(), records.of_row(outbox)?, outbox.part_value(Role::AggregateId), table.mark.is_unmarked
+            key.of_row_with_hash(), outbox.from(), records.of_row(outbox)?, outbox.part_value(Role::AggregateId), table.mark.is_unmarked
         ))
     });
     let Some(matches) = matches.reduce(|all, one| format!("{all} union all {one}")) else { return Ok(()) };

@@ -84,6 +84,11 @@ impl<'a> Table<'a> {
         self.key.as_ref().filter(|key| key.is_unique)
     }
 
+    /// A column that the settings require and the table lacks, as between a migration and the deployment that follows it.
+    pub(super) fn missing_column(&self) -> Option<&String> {
+        self.target.columns().iter().find(|name| self.outbox.find_column(name).is_none())
+    }
+
     /// The columns of the row `o` that [`Self::is_selected`] and [`mark_statement`] need.
     pub(super) fn select_list(&self) -> String {
         format!(

@@ -317,7 +317,8 @@ mod tests {
 
     fn table(id: u32, occurred_at: u32) -> Outbox {
         let types = [("id", id), ("aggregate_type", 25), ("aggregate_id", 25), ("occurred_at", occurred_at)];
-        let columns = types.map(|(name, type_id)| Column { name: name.to_owned(), type_id }).to_vec();
+        let columns =
+            types.map(|(name, type_id)| Column { name: name.to_owned(), type_id, number: 0 }).to_vec();
         Outbox::new(TableName::default_outbox(), 7, columns)
     }
 

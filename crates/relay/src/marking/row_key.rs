@@ -23,6 +23,8 @@ pub struct KeyColumns {
     pub id: Option<String>,
     /// The columns that make up its event, in the order of the table.
     pub content: Vec<String>,
+    /// The word of [`RowKey::origins`] for each column of the key and of the content.
+    pub origins: BTreeMap<String, String>,
 }
 
 /// Identifies an outbox row. It is stored as JSON.
@@ -43,12 +45,22 @@ pub struct RowKey {
     /// The hashed columns, so that a new mapping or column does not look like new content. Release 0.8 did not list them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub columns: Option<Vec<String>>,
+    /// What identifies each column after it was renamed: one word for each of [`Self::columns`], and then for each column of
+    /// [`Self::key`]. The `postgres` crate defines the words. Releases before 0.10 neither write nor read this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origins: Option<String>,
     /// The value of [`KeyColumns::id`]. It can be omitted if it is part of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
 }
 
 impl KeyColumns {
+    /// Returns [`RowKey::origins`] for these columns.
+    pub fn origins_of<'a>(&self, names: impl Iterator<Item = &'a String>) -> Option<String> {
+        let words: Option<Vec<&str>> = names.map(|name| self.origins.get(name).map(String::as_str)).collect();
+        words.map(|words| words.join(" "))
+    }
+
     /// Returns the JSON of a row's [`RowKey`]. `cell` looks up a column by name. A row that is older than the table's key
     /// is identified by its id.
     pub(crate) fn key_of<'a>(&self, cell: impl Fn(&str) -> Option<Value<'a>>) -> Box<str> {
@@ -70,6 +82,7 @@ impl KeyColumns {
         let row = RowKey {
             table: self.table.clone(),
             oid: self.oid,
+            origins: self.origins_of(columns.iter().chain(key.keys())),
             key,
             hash: Some(hex::encode(&hash.finalize()[..8])),
             adopted_hash: None,

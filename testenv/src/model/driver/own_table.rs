@@ -33,7 +33,11 @@ pub(super) fn create(setup: &Setup) -> String {
 
 pub(super) const REPLACE_KEY: &str = "
     alter table public.events drop constraint events_pkey, add uid uuid default gen_random_uuid() primary key;
-    alter table public.events rename number to former_number";
+    alter table public.events rename number to former_number;
+    alter table public.events add new_kind text;
+    alter table public.events alter new_kind type text using kind;
+    alter table public.events drop kind;
+    alter table public.events rename new_kind to kind";
 
 /// The statement of [`RowAction::Overwrite`] or [`RowAction::MoveOn`].
 pub(super) fn update(action: RowAction, ids: &[String]) -> String {

@@ -108,6 +108,12 @@ impl TableKey {
                 key,
                 id: outbox.mapped_column(Role::Id).map(|column| column.name.clone()),
                 content: content.columns.clone(),
+                origins: content
+                    .layout
+                    .columns
+                    .iter()
+                    .map(|column| (column.name.clone(), column.origin.to_string()))
+                    .collect(),
             },
             content,
         }
@@ -153,6 +159,19 @@ impl TableKey {
             "jsonb_build_object('table', {}, 'oid', {oid}, 'key', {})",
             literal(table),
             values(&self.columns.key)
+        )
+    }
+
+    /// Like [`Self::of_row`], with the hash that the row has now.
+    pub(crate) fn of_row_with_hash(&self) -> String {
+        let mut key: Vec<_> = self.columns.key.iter().collect();
+        key.sort_unstable();
+        let origins = self.columns.origins_of(self.columns.content.iter().chain(key)).unwrap_or_default();
+        format!(
+            "{} || {} || jsonb_build_object('origins', {})",
+            self.of_row(),
+            self.content.as_adopted(),
+            literal(&origins)
         )
     }
 
