@@ -4,6 +4,7 @@
 pub(crate) mod cancellations;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
+mod left_out;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
 mod partitions;

@@ -21,7 +21,7 @@ mod list;
 
 use list::{
     CANARY_AGE_SECONDS, CANARY_SECONDS, DELIVERY_SECONDS, GAPS, HEADERS_DROPPED, HELD, IGNORED,
-    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, OLDEST_PENDING_SECONDS, OLDEST_SPILLED_SECONDS,
+    IN_FLIGHT_BYTES, IN_FLIGHT_EVENTS, INFO, LEFT_OUT_ROWS, OLDEST_PENDING_SECONDS, OLDEST_SPILLED_SECONDS,
     OLDEST_UNCONFIRMED_SECONDS, PENDING_EVENTS, PUBLISH_SECONDS, PUBLISHED, QUARANTINE_EVENTS, QUARANTINED,
     READY, RECOVERIES, RETRIED, SCHEDULED_EVENTS, SCHEDULED_LATE_SECONDS, SESSIONS, SLOT_LAG_BYTES,
     SLOT_RETAINED_BYTES, SLOT_SAFE_BYTES, SLOT_WAL_STATUS, SPANS, SPILL_LIMIT_BYTES, SPILLED_BYTES,
@@ -173,6 +173,10 @@ impl Metrics {
         self.counter(&SPANS, &[("result", result)]).increment(spans as u64);
     }
 
+    pub(crate) fn count_left_out_rows(&self, rows: u64) {
+        self.counter(&LEFT_OUT_ROWS, &[]).increment(rows);
+    }
+
     pub(crate) fn set_unmarked_rows(&self, rows: u64) {
         self.set_gauge(&UNMARKED_ROWS, &[], float(rows));
     }
@@ -272,7 +276,7 @@ impl Metrics {
 
     /// Starts the counters, and the gauges without labels, at zero.
     fn register_series(&self) {
-        for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES] {
+        for metric in [&PUBLISHED, &UNROUTED, &HEADERS_DROPPED, &RECOVERIES, &LEFT_OUT_ROWS] {
             self.counter(metric, &[]).absolute(0);
         }
         for reason in Reason::ALL {

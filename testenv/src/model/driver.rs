@@ -217,6 +217,12 @@ impl<'a> Driver<'a> {
             Step::Database(DatabaseAction::Prune) => finished = Some(self.prune().run_with_preview().await?),
             Step::Database(action) => self.change_database(action, model, due).await?,
             Step::Queue(action, relay, route) => self.change_queue(action, relay, route).await?,
+            Step::Relay(RelayAction::Stop, RelayName::First)
+                if outcomes.iter().all(Model::forbids_another_backfill) =>
+            {
+                self.change_relay(RelayAction::Stop, RelayName::First, model).await?;
+                self.program(RelayName::First, ADMIN).expect(&["init", "--existing", "publish"]).await?;
+            }
             Step::Relay(action, relay) => self.change_relay(action, relay, model).await?,
             Step::Request(request, relay, selector) => {
                 finished = Some(self.request(request, relay, selector, wait)?.run_with_preview().await?);

@@ -140,6 +140,10 @@ impl History {
                 Entry::Unknown(value) => history.unknown.push(value),
             }
         }
+        // Release 0.9 did not note this for a changed row.
+        if history.has_dropped_receipts {
+            history.note_untracked_deliveries();
+        }
         Ok(history)
     }
 

@@ -97,6 +97,7 @@ impl Inference {
             inferred.note_error(error.to_string());
             return inferred;
         }
+        inferred.left_out = changed;
         self.remembered.retain(|row| !acknowledged.contains(row.position));
         for table in tables.iter().filter(|table| !has_receipts || table.unique_key().is_none()) {
             if let Err(error) = Box::pin(inferred.mark_passed_rows(table, has_receipts, progress)).await {
@@ -113,6 +114,7 @@ impl Inference {
 #[derive(Default)]
 pub(super) struct Inferred {
     pub(super) marked: u64,
+    pub(super) left_out: u64,
     pub(super) unmarked: Unmarked,
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use postrider_relay::RowFilter;
 use postrider_relay::internal::ShellCommand;
+use serde::Serialize;
 use tokio_postgres::Row;
 
 use super::history::History;
@@ -29,19 +30,24 @@ const REMEMBERED_MAX: usize = 10_000;
 pub enum Purpose {
     /// A warning, which is omitted if a table cannot be searched within a few seconds.
     Warning,
+    /// `status`. Unlike a warning, it fails if a table cannot be searched in time.
+    Status,
     /// A command that acts on the result. It takes as long as it needs, and may read the slot of a stopped relay.
     Decision,
 }
 
 /// The rows of one table that were left out.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize)]
 pub struct LeftOut {
     /// Whether the relay is certain not to have sent them, so that another backfill repeats nothing.
+    #[serde(skip)]
     pub can_be_backfilled: bool,
-    table: String,
+    /// The table's name.
+    pub table: String,
     /// A lower bound for their number.
-    rows: u64,
+    pub rows: u64,
     /// The id of one of them.
+    #[serde(skip)]
     example: Option<String>,
 }
 
@@ -69,7 +75,7 @@ impl LeftOut {
         if has_receipts
             && history.marking.is_some()
             && !history.newly_given_up().is_empty()
-            && purpose == Purpose::Warning
+            && purpose != Purpose::Decision
         {
             return Ok(found);
         }
@@ -78,9 +84,11 @@ impl LeftOut {
             && tracks_all_deliveries(&tables, &history).await?;
         // `init` sets a relay up again if it has never run.
         let can_be_backfilled = is_tracked || matches!(is_unused(admin, target, &inspection).await, Ok(true));
+        // `status` should answer at once, and only a row that has lost its receipt is likely to be recent.
+        let waits = is_active(&inspection) && (purpose != Purpose::Status || history.has_dropped_receipts);
         for table in &tables {
             let Some(condition) = untracked_rows(table, has_receipts).await? else { continue };
-            match Box::pin(Search { table, condition, purpose }.count(&inspection)).await {
+            match Box::pin(Search { table, condition, purpose }.count(&inspection, waits)).await {
                 Ok((0, _)) => {}
                 Ok((rows, example)) => found.push(Self {
                     can_be_backfilled,
@@ -94,6 +102,44 @@ impl LeftOut {
             }
         }
         Ok(found)
+    }
+
+    /// Like [`Self::find`], but reads the tables only if the relay's record says that it may have left rows out. A search that
+    /// fails is an error only if the relay is known to have done so.
+    pub async fn for_status(
+        admin: &Admin,
+        target: &RelayTarget,
+        filter: Option<&RowFilter>,
+    ) -> Result<Vec<Self>, Error> {
+        if target.marking().is_none() {
+            return Ok(Vec::new());
+        }
+        let Some(history) = History::read(admin, target.slot()).await?.filter(History::has_undecided_rows)
+        else {
+            return Ok(Vec::new());
+        };
+        let found = Box::pin(Self::find(admin, target, filter, Purpose::Status)).await;
+        if history.has_dropped_receipts { found } else { Ok(found.unwrap_or_default()) }
+    }
+
+    /// Checks [`Self::can_be_backfilled`] again, after the relay has delivered its pending events. The receipts that it
+    /// could not apply are compared with their rows too.
+    pub async fn can_still_be_backfilled(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
+        let Some(history) = History::read(admin, target.slot()).await? else { return Ok(false) };
+        let tables = Table::all(admin, target, None).await?;
+        for table in &tables {
+            let Some(key) = table.unique_key() else { return Ok(false) };
+            let changed = format!(
+                "select from {} o where {} and {} limit 1",
+                table.outbox.from(),
+                table.mark.is_unmarked,
+                key.has_differing_receipt(target.slot())
+            );
+            if !table.query(&changed, &[]).await?.is_empty() {
+                return Ok(false);
+            }
+        }
+        tracks_all_deliveries(&tables, &history).await
     }
 
     /// Describes the rows, and the commands that decide about them.
@@ -185,8 +231,9 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Counts the rows that are certain not to be pending, and returns the id of one.
-    async fn count(self, inspection: &Inspection) -> Result<(u64, Option<String>), Error> {
+    /// Counts the rows that are certain not to be pending, and returns the id of one. `waits` gives the relay a few seconds
+    /// to catch up.
+    async fn count(self, inspection: &Inspection, waits: bool) -> Result<(u64, Option<String>), Error> {
         let Table { admin, target, outbox, .. } = self.table;
         let (mut all, mut seen) = (0_u64, BTreeSet::new());
         self.scan("false", |row| {
@@ -201,7 +248,7 @@ impl Search<'_> {
         }
         // A relay that reaches this position has read every row of the first scan, however old the oldest transaction is.
         let end = preflight::source_end(admin, target.slot()).await?;
-        let Ok(limits) = own_limits(admin, target, is_active(inspection)).await? else {
+        let Ok(limits) = own_limits(admin, target, waits).await? else {
             return Ok((0, None));
         };
         let has_caught_up = preflight::confirmed(admin, target).await? >= Some(end);
@@ -229,6 +276,6 @@ impl Search<'_> {
             table.outbox.from()
         );
         let scan = table.for_each_selected(&query, visit);
-        if *purpose == Purpose::Warning { table.admin.rehearse(table.what, scan).await } else { scan.await }
+        if *purpose == Purpose::Decision { scan.await } else { table.admin.rehearse(table.what, scan).await }
     }
 }

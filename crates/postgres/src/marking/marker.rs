@@ -50,6 +50,8 @@ pub struct Marker {
     is_prepared: bool,
     has_begun: bool,
     has_logged_status: bool,
+    /// See [`Self::take_left_out_count`].
+    left_out: u64,
     /// A large number of rows that could not be marked, and when they were counted.
     backlog: Option<(Unmarked, Instant)>,
 }
@@ -63,6 +65,11 @@ impl Marker {
     /// Takes rows in place of [`receipts::write_receipts`], while [`keeps_receipts`] is false.
     pub fn remember(&mut self, rows: impl IntoIterator<Item = SentRow>) {
         self.inference.remember(rows);
+    }
+
+    /// The number of rows whose receipts were dropped since the last call, even by a pass that has failed afterwards.
+    pub fn take_left_out_count(&mut self) -> u64 {
+        std::mem::take(&mut self.left_out)
     }
 
     /// Whether a receipt or an operator's decision is waiting for a pass. This does not read the outbox.
@@ -121,6 +128,7 @@ impl Marker {
         let inferred =
             self.inference.pass(&tables[..configured], has_receipts, acknowledged, &mut self.progress);
         let inferred = Box::pin(inferred).await;
+        self.left_out += inferred.left_out;
         pass.has_progressed |= inferred.marked > 0;
         pass.unmarked.rows += inferred.unmarked.rows;
         pass.unmarked.error =
@@ -146,7 +154,8 @@ impl Marker {
         if let Some((unmarked, _)) = &self.backlog {
             return Ok(unmarked.clone());
         }
-        let unmarked = Unmarked::count_and_trim(admin, slot, self.cursor.start).await?;
+        let (unmarked, trimmed) = Unmarked::count_and_trim(admin, slot, self.cursor.start).await?;
+        self.left_out += trimmed;
         if unmarked.rows >= LARGE_BACKLOG && unmarked.error.is_some() {
             self.backlog = Some((unmarked.clone(), Instant::now()));
         }
@@ -234,6 +243,7 @@ impl Marker {
             self.has_logged_status = true;
         }
         batch.settle(admin, slot, &mut outcomes).await?;
+        self.left_out += outcomes.iter().filter(|outcome| outcome.is_dropped()).count() as u64;
         Ok(outcomes.iter().any(Outcome::is_final))
     }
 }

@@ -32,6 +32,11 @@ impl Outcome {
         matches!(self, Self::Done | Self::Missing | Self::MovedOn | Self::Dropped(_))
     }
 
+    /// Whether the row is left out.
+    pub(super) fn is_dropped(&self) -> bool {
+        matches!(self, Self::Dropped(_))
+    }
+
     pub(super) fn error(&self) -> Option<&str> {
         if let Self::Failed(error) = self { Some(error) } else { None }
     }
@@ -40,6 +45,7 @@ impl Outcome {
 /// Why a receipt is deleted although its row is not marked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DropCause {
+    /// The row has another hash. That proves neither that its content was sent, nor that it was not.
     ChangedContent,
     UnusableKey,
     UnlistedTable,
@@ -51,14 +57,15 @@ impl DropCause {
     pub(super) async fn report(self, admin: &Admin, slot: &str, table: &str, rows: u64) -> Result<(), Error> {
         History::update(admin, slot, |history| {
             history.has_dropped_receipts = true;
-            if self != Self::ChangedContent {
-                history.note_untracked_deliveries();
-            }
+            history.note_untracked_deliveries();
         })
         .await?;
         let what = match self {
             Self::ChangedContent => {
-                format!("{table} has unsent rows, which were changed after their events were read")
+                format!(
+                    "rows of {table} stay unmarked, because they were changed after their events were read, by an update \
+                     or a migration"
+                )
             }
             Self::UnusableKey => {
                 format!(

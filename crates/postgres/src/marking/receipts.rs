@@ -49,8 +49,9 @@ impl Unmarked {
         Ok(rows.first().map(Self::from_row))
     }
 
-    /// Counts the rows that have a receipt, and applies [`RECEIPTS_MAX`]. The untried receipts begin at `start`.
-    pub(super) async fn count_and_trim(admin: &Admin, slot: &str, start: Lsn) -> Result<Self, Error> {
+    /// Counts the rows that have a receipt, and applies [`RECEIPTS_MAX`]. The untried receipts begin at `start`. Also returns
+    /// the number of receipts that were deleted.
+    pub(super) async fn count_and_trim(admin: &Admin, slot: &str, start: Lsn) -> Result<(Self, u64), Error> {
         let row =
             retry_while_locked(admin, READ, include_str!("receipts/count.sql"), &[slot, &start.to_string()])
                 .await?
@@ -61,7 +62,7 @@ impl Unmarked {
             retry_while_locked(admin, WRITE, include_str!("receipts/trim.sql"), &[slot, &excess.to_string()])
                 .await?;
         }
-        Ok(Self::from_row(&row))
+        Ok((Self::from_row(&row), excess))
     }
 
     fn from_row(row: &Row) -> Self {

@@ -494,6 +494,31 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridertablenotread
       - {alertname: PostriderTableNotRead, eval_time: 15m, exp_alerts: []}
 
+  - name: rows are left out before the first scrape, or later
+    interval: 1m
+    input_series:
+      - {series: 'postrider_left_out_rows_total{slot="early"}', values: "2x50"}
+      - {series: 'postrider_left_out_rows_total{slot="late"}', values: "0x25 3x25"}
+    alert_rule_test:
+      - alertname: PostriderRowsLeftOut
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: early}
+            exp_annotations:
+              summary: "The relay of slot early has left outbox rows out"
+              description: "The relay will neither send nor mark these rows, and consumers may lack their present content. Run postrider status, and see the relay's log for the cause."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
+      - {alertname: PostriderRowsLeftOut, eval_time: 20m, exp_alerts: []}
+      - alertname: PostriderRowsLeftOut
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: late}
+            exp_annotations:
+              summary: "The relay of slot late has left outbox rows out"
+              description: "The relay will neither send nor mark these rows, and consumers may lack their present content. Run postrider status, and see the relay's log for the cause."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
+      - {alertname: PostriderRowsLeftOut, eval_time: 46m, exp_alerts: []}
+
   - name: a healthy deployment hides no other with the same job and slot name
     interval: 1m
     input_series:

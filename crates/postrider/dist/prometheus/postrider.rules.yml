@@ -273,6 +273,21 @@ groups:
           description: "These events could not be delivered, and later events of their aggregates wait behind them. Fix the cause, then run postrider quarantine retry."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderquarantinegrows
 
+      # The second term covers the rows that a relay leaves out before it is first scraped.
+      - alert: PostriderRowsLeftOut
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (increase(postrider_left_out_rows_total[15m]) > 0
+                or (postrider_left_out_rows_total > 0 unless postrider_left_out_rows_total offset 15m))
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} has left outbox rows out"
+          description: "The relay will neither send nor mark these rows, and consumers may lack their present content. Run postrider status, and see the relay's log for the cause."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrowsleftout
+
       - alert: PostriderStandbyMissing
         expr: |
           max by (cluster, namespace, job, database, slot) (relay:postrider_ready:joined{reason="standby"}) == 0

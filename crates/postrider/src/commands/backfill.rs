@@ -177,6 +177,22 @@ pub(super) async fn drain_slot(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Like [`drain_slot`], for the events of a polling relay before `end`.
+pub(super) async fn drain_captured(
+    config: &Config,
+    admin: &Admin,
+    target: &RelayTarget,
+    end: Lsn,
+) -> anyhow::Result<ExitCode> {
+    let health_state = Arc::new(HealthState::new());
+    let source = Polling::new(config, &health_state)?.until(end);
+    Box::pin(run_source(config, source, health_state, None)).await?;
+    if preflight::confirmed(admin, target).await? < Some(end) {
+        return Ok(failure("some events are still pending; postrider run delivers them"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 fn replication(config: &Config, policy: Policy) -> Result<Replication, ConfigError> {
     Replication::new(config, Arc::new(Driver::new(config, policy)))
 }

@@ -7,14 +7,15 @@ mod watch;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use postrider_postgres::internal::marking::Unmarked;
+use postrider_postgres::internal::marking::{LeftOut, Unmarked};
 use postrider_postgres::internal::preflight::Intent;
 use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Gap, Inspection, RelayTarget, Server, Source, StandbyFacts, Undelivered,
 };
+use postrider_relay::RowFilter;
 use serde::Serialize;
 
 use super::exit_code;
@@ -24,6 +25,9 @@ use crate::http;
 use crate::http::status;
 use crate::http_client::queue_finder::QueueFinder;
 use crate::output::{print, print_json};
+
+/// The search for rows that were left out can read the whole outbox, so `--watch` repeats it only this often.
+const SEARCH_EVERY: Duration = Duration::from_secs(60);
 
 /// The collected status, and the output of `--json`.
 #[derive(Default, Serialize)]
@@ -53,9 +57,18 @@ struct Report {
     quarantine_error: Option<String>,
     /// The delivered rows that are not marked yet, or null if they cannot be counted.
     unmarked: Option<Unmarked>,
+    #[serde(flatten)]
+    search: LeftOutSearch,
     /// The relay's `/status` response, or null if it is unreachable.
     relay: Option<status::Status>,
     relay_error: Option<String>,
+}
+
+#[derive(Clone, Default, Serialize)]
+struct LeftOutSearch {
+    /// The tables with rows that the relay will neither send nor mark.
+    left_out: Vec<LeftOut>,
+    left_out_error: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -92,7 +105,7 @@ struct Problem {
 /// unreachable.
 pub(crate) async fn status(config: &Config, args: Status) -> anyhow::Result<ExitCode> {
     let (server, target) = (build::server(config)?, build::target(config)?);
-    let mut collector = Collector { config, server, target, admin: None };
+    let mut collector = Collector { config, server, target, admin: None, last_search: None };
     if let Some(seconds) = args.watch {
         watch::watch(&mut collector, Duration::from_secs(seconds), args.output.json).await?;
         return Ok(ExitCode::SUCCESS);
@@ -112,6 +125,7 @@ struct Collector<'a> {
     server: Server,
     target: RelayTarget,
     admin: Option<Admin>,
+    last_search: Option<(LeftOutSearch, Instant)>,
 }
 
 impl Collector<'_> {
@@ -119,8 +133,11 @@ impl Collector<'_> {
     async fn collect(&mut self) -> Report {
         let config = self.config;
         let (database, relay) = tokio::join!(self.query_postgres(), local_relay_status(config));
-        let report = database
+        let mut report = database
             .unwrap_or_else(|error| Report { postgres_error: Some(error.to_string()), ..Report::default() });
+        if !report.is_before_init {
+            report.search = Box::pin(self.search_left_out_rows()).await;
+        }
         match relay {
             Ok(relay) => {
                 // Only the relay knows about a failure that has left no receipt.
@@ -129,6 +146,21 @@ impl Collector<'_> {
             }
             Err(error) => Report { relay_error: Some(error), ..report },
         }
+    }
+
+    async fn search_left_out_rows(&mut self) -> LeftOutSearch {
+        let Some(admin) = &self.admin else { return LeftOutSearch::default() };
+        if let Some((search, _)) = self.last_search.as_ref().filter(|(_, at)| at.elapsed() < SEARCH_EVERY) {
+            return search.clone();
+        }
+        let filter = RowFilter::new(build::mapping(self.config));
+        let found = LeftOut::for_status(admin, &self.target, filter.as_ref()).await;
+        let search = LeftOutSearch {
+            left_out_error: found.as_ref().err().map(Error::to_string),
+            left_out: found.unwrap_or_default(),
+        };
+        self.last_search = Some((search.clone(), Instant::now()));
+        search
     }
 
     async fn query_postgres(&mut self) -> Result<Report, Error> {

@@ -149,6 +149,11 @@ declare_metrics! {
         &[],
         "Outbox rows that are not marked or deleted yet, although their events are delivered or given up.",
     );
+    LEFT_OUT_ROWS = counter(
+        "postrider_left_out_rows_total",
+        &[],
+        "Outbox rows that the relay will not mark or delete, for example because they were changed after their events were read.",
+    );
     CANARY_SECONDS = histogram(
         "postrider_canary_seconds",
         &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0],

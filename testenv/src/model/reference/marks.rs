@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::refusal::{Accepted, determined, possible};
 use super::relay::Destination;
-use super::{Event, Item, Model, Process, Relay};
+use super::{Event, EventId, Item, Model, Process, Relay};
 use crate::model::lifecycle::State;
 use crate::model::step::{
     DatabaseAction, Feature, Label, RelayAction, RelayName, Request, RowAction, Selector, Setup, Shape, Step,
@@ -177,6 +177,40 @@ impl Model {
             )?;
         }
         Ok(())
+    }
+
+    /// The rows that are certain to differ from the events that the first relay has delivered for them.
+    fn differing_rows(&self) -> BTreeSet<EventId> {
+        let differs = |item: &&Item| {
+            let event = &self.events[&item.event];
+            let is_delivered = item.state == State::Delivered && item.is_acknowledged && !item.is_replay;
+            is_delivered
+                && event.has_row
+                && event.change == RowChange::Unread
+                && event.shape != Shape::Filtered
+        };
+        self.relays[0].items.iter().filter(differs).map(|item| item.event).collect()
+    }
+
+    /// Whether the first relay has had a backfill, and `init --existing publish` must now send nothing.
+    pub(in crate::model) fn forbids_another_backfill(&self) -> bool {
+        let had_backfill = self.setup.has(Feature::OldRow)
+            && Settings::at_start(&self.setup).mark == Some(Feature::MarkStatus);
+        had_backfill && !self.relays[0].has_skipped && !self.differing_rows().is_empty()
+    }
+
+    /// Adds the rows that differ from their events to those that pruning keeps. Once a relay has dropped a receipt, any other
+    /// unmarked row may stay too.
+    pub(super) fn keep_differing_rows(&self, kept: &mut BTreeSet<EventId>) -> Accepted {
+        kept.extend(self.differing_rows());
+        let may_have_dropped =
+            self.settings.mark.is_some() && self.events.values().any(|event| event.may_stay_unmarked);
+        let is_open =
+            |event: &Event| event.has_row && event.mark != Mark::Required && !kept.contains(&event.id);
+        determined(
+            !(may_have_dropped && self.events.values().any(is_open)),
+            "pruning an unmarked row after a receipt may have been dropped",
+        )
     }
 
     fn has_open_mark(&self) -> bool {

@@ -85,7 +85,10 @@ const ROWS: &[(&str, &[Panel])] = &[
     ),
     (
         "Marking",
-        &[Panel("Delivered rows that are not marked yet", Unit::Number, &["postrider_unmarked_rows"])],
+        &[
+            Panel("Delivered rows that are not marked yet", Unit::Number, &["postrider_unmarked_rows"]),
+            Panel("Rows that are left out", Unit::PerSecond, &["postrider_left_out_rows_total"]),
+        ],
     ),
     (
         "Postgres",

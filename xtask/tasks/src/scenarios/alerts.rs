@@ -25,13 +25,15 @@ const LIMIT: Duration = Duration::from_secs(180);
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The alerts for which this command has no fault. promtool tests all of them.
-const TESTED_ELSEWHERE: [&str; 3] = [
+const TESTED_ELSEWHERE: [&str; 4] = [
     // It takes two hosts to have two databases with one address.
     "PostriderDeploymentAmbiguous",
     // The conformance suite raises it with each consumer loop.
     "PostriderInboxHandlerHangs",
     // The test of `doctor` for partitions raises it, on a broker that serves metrics.
     "PostriderQueueBehind",
+    // These relays mark no rows. The tests of marking check its counter.
+    "PostriderRowsLeftOut",
 ];
 const RULES: &str = "crates/postrider/dist/prometheus/postrider.rules.yml";
 

@@ -204,6 +204,14 @@ impl TableKey {
         )
     }
 
+    /// A condition that holds if the relay has a receipt with the key of the row `o` and another hash.
+    pub(crate) fn has_differing_receipt(&self, slot: &str) -> String {
+        self.is_named_in(
+            "receipt",
+            &format!("x.slot = {} and not {}", literal(slot), self.content.matches("x.row_key")),
+        )
+    }
+
     /// A condition that holds if the relay will come back to the row `o`, because it has a receipt or a stored event for it.
     pub(crate) fn is_tracked(&self, slot: &str) -> String {
         let is_own = format!("x.slot = {}", literal(slot));

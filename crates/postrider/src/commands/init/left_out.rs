@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use postrider_postgres::internal::marking::{LeftOut, Purpose};
+use postrider_postgres::internal::marking::{LeftOut, Purpose, Unmarked};
 use postrider_postgres::internal::setup::own_poller;
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{Admin, Backfill, BackfillProgress, Inspection, Recovery, RelayTarget, SlotRepair};
@@ -30,7 +30,7 @@ pub(super) async fn publish(
 ) -> anyhow::Result<ExitCode> {
     source::finish_backfill(admin, target).await?;
     let filter = RowFilter::new(build::mapping(config));
-    let found =
+    let mut found =
         LeftOut::find(admin, target, filter.as_ref(), Purpose::Decision).await.unwrap_or_else(|error| {
             notice(&format!("the outbox was not searched for rows that were left out: {error}"));
             Vec::new()
@@ -39,21 +39,25 @@ pub(super) async fn publish(
     let Some(rows) =
         found.first().filter(|rows| rows.can_be_backfilled && !own_poller::is_active(&inspection))
     else {
-        for rows in &found {
-            notice(&rows.problem().to_string());
-        }
-        report::add("sent", 0);
-        report::add("quarantined", 0);
-        print("existing rows: 0 sent, because the backfill was finished earlier\n")?;
-        return Ok(ExitCode::SUCCESS);
+        return report_only(&found);
     };
-    // The backfill copies every unmarked row, so it would repeat the slot's events. Polling recognizes such copies.
+    // The backfill copies every unmarked row. It would repeat a pending event, and send a row that differs from its event.
     let pending = own_poller::pending_events(admin, target, &inspection).await?;
-    if inspection.poller().is_none()
-        && pending.is_none_or(|pending| pending.events > 0)
-        && backfill::drain_slot(config, admin, target).await? != ExitCode::SUCCESS
-    {
-        return Ok(ExitCode::FAILURE);
+    let unmarked = Unmarked::read(admin, target.slot()).await?.unwrap_or_default();
+    if pending.is_none_or(|pending| pending.events > 0) || unmarked.rows > 0 {
+        let exit = match inspection.poller() {
+            Some(poller) => backfill::drain_captured(config, admin, target, poller.end).await?,
+            None => backfill::drain_slot(config, admin, target).await?,
+        };
+        if exit != ExitCode::SUCCESS {
+            return Ok(exit);
+        }
+    }
+    if !LeftOut::can_still_be_backfilled(admin, target).await? {
+        for rows in &mut found {
+            rows.can_be_backfilled = false;
+        }
+        return report_only(&found);
     }
     let backfill = Backfill { columns: config.outbox.columns(), delivered: None };
     let recovery = Recovery { problem: rows.problem(), slot: SlotRepair::None, backfill };
@@ -73,4 +77,14 @@ pub(super) async fn publish(
     }
     // A row that was committed just before the copy is now marked. While its event is pending, it would look like a poller's work.
     backfill::drain_slot(config, admin, target).await
+}
+
+fn report_only(found: &[LeftOut]) -> anyhow::Result<ExitCode> {
+    for rows in found {
+        notice(&rows.problem().to_string());
+    }
+    report::add("sent", 0);
+    report::add("quarantined", 0);
+    print("existing rows: 0 sent, because the backfill was finished earlier\n")?;
+    Ok(ExitCode::SUCCESS)
 }

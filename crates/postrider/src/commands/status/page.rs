@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use postrider_postgres::Undelivered;
 
-use super::{Report, polls};
+use super::{LeftOutSearch, Report, polls};
 use crate::commands::route;
 use crate::health::{Failing, LimitingAggregate};
 use crate::http::status::{self, Status};
@@ -66,6 +66,7 @@ pub(super) fn page(report: &Report, name: &str) -> String {
             .map(|error| format!(": {error}"));
         lines.push(("unmarked", table::count(unmarked.rows, "delivered row") + &cause.unwrap_or_default()));
     }
+    lines.extend(left_out_lines(&report.search));
     match (&report.relay, &report.relay_error) {
         (Some(relay), _) => lines.extend(relay_lines(relay)),
         (None, error) => lines.push(("relay", or_dash(error.as_ref()))),
@@ -75,6 +76,20 @@ pub(super) fn page(report: &Report, name: &str) -> String {
 
 fn render(lines: &[(&str, String)]) -> String {
     lines.iter().map(|(name, value)| title(&format!("{name:<10}")) + " " + &colorize(name, value)).collect()
+}
+
+fn left_out_lines(search: &LeftOutSearch) -> impl Iterator<Item = (&'static str, String)> {
+    let counts = search.left_out.iter().map(|found| {
+        format!(
+            "at least {} of {}; postrider doctor says what to do",
+            table::count(found.rows, "row"),
+            found.table
+        )
+    });
+    let error = search.left_out_error.iter().filter_map(|error| error.lines().next());
+    counts
+        .chain(error.map(|error| format!("an unknown number of rows: {error}")))
+        .map(|text| ("left out", text))
 }
 
 fn polling_lines(polling: &super::PollingStatus, name: &str) -> [(&'static str, String); 3] {
@@ -266,6 +281,7 @@ mod tests {
             gap_summary: None,
             unread_slots: Vec::new(),
             table_warnings: Vec::new(),
+            search: LeftOutSearch::default(),
             is_before_init: false,
             quarantine: Some(Undelivered {
                 parked: 12,

@@ -215,7 +215,9 @@ impl MarkerTask {
         let marker = self.marker();
         let mut marker = marker.lock().await;
         marker.remember(self.sent.take());
-        Box::pin(marker.pass(admin, &self.target, self.filter.as_ref(), is_last)).await
+        let result = Box::pin(marker.pass(admin, &self.target, self.filter.as_ref(), is_last)).await;
+        self.metrics.count_left_out_rows(marker.take_left_out_count());
+        result
     }
 
     /// Counts the receipts on a new connection, after a pass has failed with `error`.

@@ -2,6 +2,7 @@
 
 mod changed_rows;
 mod failing_marks;
+mod left_out;
 mod migrations;
 mod partitions;
 mod pollers;

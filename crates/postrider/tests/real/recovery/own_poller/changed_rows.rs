@@ -12,7 +12,9 @@ use crate::support::{LIMIT, command, expect};
 async fn a_row_with_unsent_content_stays_until_an_operator_decides() -> Result<()> {
     // A unique column that allows NULL is no key.
     let without_key = ", drop constraint events_pkey, alter id drop not null, add unique (id)";
-    for (key, decision, sent) in [("", "publish", "1 2"), (without_key, "skip", "")] {
+    for (key, decision, sent) in
+        [("", "replay --id 1 --id 2", "1 2"), (without_key, "init --existing skip", "")]
+    {
         let mut env = with_rows("upsert", "(0, 0)").await?;
         env.execute(&format!("alter table events add note text {key}; grant delete on events to public"))
             .await?;
@@ -37,8 +39,10 @@ async fn a_row_with_unsent_content_stays_until_an_operator_decides() -> Result<(
         relay.expect_drain().await?;
         wait_ids(&env, "events", "1 2").await?;
         assert_eq!(received(&env).await?, "0 1 2 3");
-        expect(&env.admin, &format!("init --existing {decision}"), 0).await?;
+        expect(&env.admin, "init --existing publish", 0).await?;
+        env.expect_empty_queue().await?;
         let _relay = env.start_relay().await?;
+        expect(&env.admin, decision, 0).await?;
         wait_ids(&env, "events", "").await?;
         assert_eq!(received(&env).await?, sent);
     }
