@@ -4,6 +4,7 @@
 //! with the change. The release's test programs, `inbox/real` and `inbox/clients`, are therefore built in a [`workspace`] with
 //! today's libraries and SQL files. They in turn run the release's tests in the other languages and the examples of its manual.
 
+mod adjustments;
 mod omissions;
 mod workspace;
 

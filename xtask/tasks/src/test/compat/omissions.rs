@@ -18,34 +18,7 @@ struct Corrected {
 }
 
 /// Empty this list after a release.
-const CORRECTED: &[Corrected] = &[
-    Corrected { file: None, name: "conformance::orms::database_sql", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::django", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::drizzle", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::gorm", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::prisma", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::prisma8", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::sqlalchemy", reason: UNPROVEN_COMMIT },
-    Corrected { file: None, name: "conformance::orms::sqlalchemy_asyncio", reason: UNPROVEN_COMMIT },
-    Corrected {
-        file: Some("java/src/test/java/postrider/ApplicationTest.java"),
-        name: "pollingRecordsNoSpans",
-        reason: UNPROVEN_COMMIT,
-    },
-    Corrected {
-        file: None,
-        name: "conformance::all::faults_have_the_same_results_in_every_mode",
-        reason: BLAME_IN_BATCH,
-    },
-    Corrected {
-        file: None,
-        name: "conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
-        reason: BLAME_IN_BATCH,
-    },
-];
-
-const UNPROVEN_COMMIT: &str = "it counts the requests of an adapter whose commit was not proven";
-const BLAME_IN_BATCH: &str = "it counts a failure behind another handler of a batch as an attempt";
+const CORRECTED: &[Corrected] = &[];
 
 /// The Rust tests whose names begin with one of these are left out of every release.
 const ALWAYS_OMITTED: &[&str] = &[

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::omissions;
+use super::{adjustments, omissions};
 
 /// The name of the inbox's test program `real` in the copy. Cargo would otherwise build every crate's program of that name.
 pub(super) const REAL: &str = "released";
@@ -66,6 +66,7 @@ pub(super) fn assemble(
         }
     }
     omissions::disable_corrected_tests(release, &folder.join(CLIENTS))?;
+    adjustments::apply(release, &folder.join("crates/inbox"))?;
 
     // In a shared target directory, only the version tells Cargo that these crates are not those of the checkout.
     let line = format!("\nversion = \"{version}");
