@@ -10,8 +10,9 @@
 //!
 //! If another relay takes the slot all the same, the replacement fails, and the session ends as it does when a connection is lost.
 //!
-//! A server without a free connection would not admit a new session either. The replacement then locks the row on the session's
-//! SQL connection. If a second walsender is refused too, a fallback ends the old one before it logs in again.
+//! A server without a free connection would not admit a new session either. A fallback then locks the row on the session's SQL
+//! connection. If a second walsender is refused too, it ends the old one before it logs in again. The return to streaming does
+//! neither, because it can wait for a free connection.
 
 use std::time::Duration;
 
@@ -163,13 +164,16 @@ impl Replacement {
         // The walsender logs in first, because only the SQL connection has a substitute.
         let spare = self.log_in_walsender().await;
         let (admin, is_server_full) = match Admin::connect(&self.session_admin.pinned_server()).await {
-            Err(error) if error.is_too_many_connections() => (self.session_admin.clone(), true),
+            Err(error) if self.protocol == Protocol::AtCommit && error.is_too_many_connections() => {
+                // An interrupted statement may still be running, and its warning would fail the next one.
+                let idle = self.session_admin.0.client.raw.batch_execute("").await;
+                idle.map_err(|error| Error::outage(WHAT, error))?;
+                (self.session_admin.clone(), true)
+            }
             login => (login?, false),
         };
-        // The return to streaming can wait, so it never gives up a working walsender without a successor.
-        let may_end_old_first = is_server_full && self.protocol == Protocol::AtCommit;
         let spare = match spare {
-            Err(error) if may_end_old_first && error.is_too_many_connections() => None,
+            Err(error) if is_server_full && error.is_too_many_connections() => None,
             login => Some(login?),
         };
         let has_decisions = SchemaLevel::read(&admin).await? >= SchemaLevel::DECISIONS;
@@ -231,6 +235,8 @@ impl Replacement {
                 Err(error) if error.is_too_many_connections() => sleep(LOGIN_PAUSE).await,
                 login => return login,
             }
+            // The server may end a transaction that stays idle, which would release both locks.
+            admin.batch(WHAT, Operation::Relay, "select").await?;
         }
     }
 
@@ -277,7 +283,7 @@ fn failed(error: WireError) -> Error {
     Error::outage(WHAT, error)
 }
 
-/// Ends the transaction of a replacement that has failed or timed out, because the session may continue to use the connection.
+/// Ends the transaction of a replacement that has failed or timed out, because other tasks may keep the connection open.
 struct RollbackOnDrop<'a>(&'a Admin);
 
 impl Drop for RollbackOnDrop<'_> {

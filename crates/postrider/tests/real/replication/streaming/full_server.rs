@@ -1,10 +1,10 @@
-//! Pausing and resuming while the server admits no further connection.
+//! Pausing streaming while the server admits no further connection.
 
 use anyhow::{Context as _, Result};
 use testenv::consumer::Consumer;
 use testenv::{Postgres, PostgresOptions, eventually};
 
-use super::{RESUMED, TOO_MANY, bulk, events, stream_early, wait_replacements};
+use super::{TOO_MANY, bulk, events, stream_early, wait_replacements};
 use crate::support::{LIMIT, RelayProcess, TestEnv};
 
 /// Once the server has this many connections, it admits only superusers.
@@ -59,14 +59,14 @@ impl Site {
 }
 
 #[tokio::test]
-async fn streaming_pauses_and_resumes_at_max_connections() -> Result<()> {
+async fn streaming_pauses_at_max_connections() -> Result<()> {
     let site = Site::start("full server", 4).await?;
     let mut others = Vec::new();
     for _ in 0..UNRESERVED_CONNECTIONS {
         others.push(site.env.sql().await?);
     }
     site.pause_streaming().await?;
-    site.relay.wait_log(RESUMED, LIMIT).await?;
+    site.relay.wait_log(REMAINS_PAUSED, LIMIT).await?;
     site.env.execute(UNROUTABLE_EVENT).await?;
     site.expect_same_session().await
 }
@@ -95,23 +95,5 @@ async fn a_quarantine_task_keeps_its_connection_across_a_pause_at_the_roles_limi
     site.pause_streaming().await?;
     wait_replacements(&site.relay, 1).await?;
     blocker.batch_execute("commit").await?;
-    site.expect_same_session().await
-}
-
-#[tokio::test]
-async fn a_failed_return_to_streaming_leaves_no_transaction_on_the_sessions_connection() -> Result<()> {
-    let site = Site::start("failed return", 4).await?;
-    site.env.execute("alter role postrider_relay connection limit 2").await?;
-    // The relay does not return while this transaction is open.
-    let job = site.env.sql().await?;
-    job.batch_execute(&format!("begin; {} {}", events(TOO_MANY, "large"), bulk(1000))).await?;
-    // This commit flushes the WAL.
-    site.env.execute(&bulk(1)).await?;
-    wait_replacements(&site.relay, 1).await?;
-    // This fails the statement that locks the relay's row, inside the replacement's transaction.
-    site.env.execute("revoke execute on function split_part from public").await?;
-    job.batch_execute("commit").await?;
-    site.relay.wait_log(REMAINS_PAUSED, LIMIT).await?;
-    site.env.execute(UNROUTABLE_EVENT).await?;
     site.expect_same_session().await
 }
