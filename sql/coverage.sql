@@ -704,13 +704,14 @@ comment on function postrider.store_gaps is
 
 -- The tables default to the recorded ones. The modes are:
 --   'read'    changes nothing;
---   'record'  stores the result, and leaves recorded tables that are not in the list as they are;
+--   'record'  stores the result, and leaves recorded tables that are not in the list as they are. With the WAL, it acts
+--             like 'read' if the slot is active and the list has a table that the relay has stopped reading;
 --   'stream'  also removes those tables. Only the session that holds the slot knows which tables are being read. With
 --             polling, a table is read for as long as it has its trigger, so it stays while its coverage is proven.
 -- Returns null if the slot is not recorded, and otherwise an object with:
 --   source     "wal" or "polling"
 --   recorded   whether there was a record to compare with, or is one now
---   changed    whether a check in another mode would store anything
+--   changed    in mode 'read', whether mode 'stream' would store anything; otherwise false
 --   gaps       the stored gaps and the new ones, each with the relation's current "name"
 --   growing_gaps  the gaps of tables that init has added but neither the relay nor the list has. They have no end, and are
 --              stored when the table is read again or removed.

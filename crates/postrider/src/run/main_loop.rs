@@ -58,7 +58,8 @@ pub(crate) enum Exit {
 
 /// Owns the state machine and everything that performs I/O for it.
 ///
-/// What ends with a session of the source is in [`OpenSession`]. All other fields last as long as the loop.
+/// What ends with a session of the source is in [`OpenSession`]. All other fields last as long as the loop, but
+/// [`Self::end_session`] makes the state machine discard its outstanding events and watermarks.
 pub(crate) struct MainLoop<S> {
     settings: Settings,
     relay: Relay,

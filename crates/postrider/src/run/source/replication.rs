@@ -5,7 +5,7 @@
 //! | Type | Lifetime |
 //! | --- | --- |
 //! | [`Replication`] | The process. It starts and ends the sessions, with one connection attempt at a time. |
-//! | [`Settings`] | The process. They never change. |
+//! | [`Settings`] | The process. It has the configuration, and the recovery driver, which keeps its own state between sessions. |
 //! | [`Memory`] | The process. It has what a session leaves for the next one. |
 //! | [`SlotSession`] | One session, which ends when this value is dropped. |
 //! | [`phase::Phase`] | A part of a session, such as the time in which it has a walsender. |
@@ -237,7 +237,7 @@ impl EventSource for Replication {
 
     fn is_finished(&self) -> bool {
         let is_sent = self.settings.driver.policy() == Policy::SendBackfill && self.is_backfill_sent();
-        let is_at_end = self.end.is_some_and(|end| self.memory.acknowledged() >= end);
+        let is_at_end = self.end.is_some_and(|end| self.memory.delivered_lsn() >= end);
         self.is_done || is_sent || (self.state.session().is_some_and(SlotSession::is_reading) && is_at_end)
     }
 

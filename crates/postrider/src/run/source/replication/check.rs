@@ -32,14 +32,14 @@ pub(super) struct CheckResult {
 }
 
 impl SlotSession {
-    /// Starts a check, unless the session is ending or its walsender is being replaced.
+    /// Starts a check if the session is blocked, or if it is reading and not replacing its walsender.
     pub(super) fn start_check(&mut self, memory: &Memory, id: CheckId) {
         self.last_check = Some(id);
         let (walsender_pid, upkeep) = match &self.phase {
             Phase::Reading(reading) if !reading.stream.is_replacing() => {
                 (Some(reading.stream.walsender_pid()), None)
             }
-            Phase::Blocked(unsendable) => (None, Some(unsendable.upkeep(memory.acknowledged()))),
+            Phase::Blocked(unsendable) => (None, Some(unsendable.upkeep(memory.delivered_lsn()))),
             _ => return,
         };
         let (server, target) = (self.server.clone(), self.target.clone());
@@ -142,11 +142,11 @@ impl SlotSession {
             self.stall.on_checked(inspection, result.is_busy);
             memory.on_checked(inspection);
         }
-        let acknowledged = memory.acknowledged();
+        let acknowledged = memory.delivered_lsn();
         let reads_added_tables = self.target.tables() != self.settings.target.tables();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);
         match (&mut self.phase, result.inspection) {
-            (Phase::Ending(_) | Phase::Finishing(_), _) => Ok(None),
+            (Phase::WalsenderExited(_) | Phase::Finishing(_), _) => Ok(None),
             (Phase::Blocked(unsendable), Ok(inspection)) => {
                 unsendable.on_checked(&inspection, acknowledged, result.allowed_skip);
                 Ok(Some(SourceEvent::Checked(id, CheckOutcome::Sound, Some(inspection))))

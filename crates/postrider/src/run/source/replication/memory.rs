@@ -9,7 +9,8 @@ use crate::config::Config;
 
 /// The state that a session updates, and that survives its end.
 pub(super) struct Memory {
-    /// The highest position acknowledged or observed, with which the next attempt verifies the slot after a promotion.
+    /// The delivered position with which the next attempt verifies the slot after a promotion. A new session or a standby's
+    /// observation replaces it.
     pub(super) delivered: Option<DeliveredPosition>,
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
     checks_after_quarantine_job: u8,
@@ -37,7 +38,7 @@ impl Memory {
         }
     }
 
-    pub(super) fn acknowledged(&self) -> Lsn {
+    pub(super) fn delivered_lsn(&self) -> Lsn {
         self.delivered.as_ref().map_or(Lsn(0), |delivered| delivered.lsn)
     }
 

@@ -13,7 +13,7 @@ pub(super) enum Phase {
     /// A walsender holds the slot, or is being replaced. Every session begins in this phase.
     Reading(Box<Reading>),
     /// The walsender has exited, and the rest of the stream is being read to learn why.
-    Ending(BoxFuture<'static, Result<Wakeup, Error>>),
+    WalsenderExited(BoxFuture<'static, Result<Wakeup, Error>>),
     /// The server cannot send the next transaction.
     Blocked(Unsendable),
     /// The end of a backfill is being stored.
@@ -37,7 +37,7 @@ impl Reading {
 pub(super) enum Wakeup {
     Frame(Frame),
     Blocked(Unsendable),
-    /// The stream must continue with protocol 1. [`Phase::Ending`] also hands the stream back.
+    /// The stream must continue with protocol 1. [`Phase::WalsenderExited`] also hands the stream back.
     FallBack(Error, Option<Box<Reading>>),
     Replaced(Replaced),
     /// The return to streaming has failed, and the earlier walsender continues.
@@ -89,7 +89,7 @@ impl Phase {
                 finishing.await;
                 Ok(Wakeup::Finished)
             }
-            Self::Ending(ending) => ending.await,
+            Self::WalsenderExited(ending) => ending.await,
             Self::Blocked(unsendable) if !backfilling => Ok(Wakeup::Event(unsendable.next(accepting).await)),
             Self::Blocked(_) => std::future::pending().await,
         }

@@ -160,7 +160,7 @@ impl SlotSession {
         match &mut self.phase {
             Phase::Reading(reading) => reading.acks.acknowledge(watermark),
             Phase::Blocked(unsendable) => unsendable.ack_pending = true,
-            Phase::Ending(_) => {}
+            Phase::WalsenderExited(_) => {}
             Phase::Finishing(_) => return,
         }
         memory.on_delivered(watermark.lsn());
@@ -177,7 +177,7 @@ impl SlotSession {
         self.phase.replace_with(|phase| match phase {
             Phase::Reading(mut reading) if !reading.stream.is_replacing() => {
                 self.running_check = None;
-                Phase::Ending(Box::pin(async move {
+                Phase::WalsenderExited(Box::pin(async move {
                     let stream = &mut reading.stream;
                     let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
                     if stream.needs_fallback() {
@@ -218,7 +218,7 @@ impl SlotSession {
                 Some((NotReady::Postgres, "recovering: sending missing rows from the outbox".to_owned()))
             }
             Phase::Blocked(unsendable) => Some((NotReady::Postgres, unsendable.describe())),
-            Phase::Ending(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
+            Phase::WalsenderExited(_) => Some((NotReady::Postgres, "the walsender has exited".to_owned())),
             _ => Some((
                 NotReady::Stalled,
                 self.held_commit()
@@ -268,7 +268,7 @@ impl SlotSession {
                 timeout(limit, advance).await.ok()?.ok()
             }
             Phase::Blocked(_) => last.map(Watermark::lsn),
-            Phase::Ending(_) | Phase::Finishing(_) => None,
+            Phase::WalsenderExited(_) | Phase::Finishing(_) => None,
         }
     }
 }
