@@ -4,7 +4,6 @@
 pub(crate) mod cancellations;
 pub(crate) mod delivered;
 pub(crate) mod inbox;
-mod left_out;
 pub(crate) mod old_rows;
 pub(crate) mod outbox;
 mod partitions;

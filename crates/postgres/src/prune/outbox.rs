@@ -10,7 +10,6 @@ use tokio::time::sleep;
 use tokio_postgres::Row;
 
 use super::delivered::{Limits, quarantined_rows};
-use super::left_out;
 use super::old_rows::{BATCHES_MAX, Batch, Conditions, Facts, Retention, archive_statement, with_due_time};
 use super::partitions::{create_partitions, drop_partitions};
 use super::retry::{SETTINGS, retry_after_conflict, retry_while_locked};
@@ -31,7 +30,7 @@ pub struct Pruned {
     pub rows: u64,
     /// Partitions dropped.
     pub partitions: Vec<String>,
-    /// Old rows that stay, because a relay has not passed them, or they may be in a gap or left out.
+    /// Old rows that stay, because a relay has not passed them or they may be in a gap.
     pub waiting: u64,
     /// Old rows that stay, because their events are in quarantine, undelivered.
     pub quarantined: u64,
@@ -104,24 +103,15 @@ async fn prune_table(
         Some(name) => Some(archive_statement(admin, &outbox, name).await?),
         None => None,
     };
-    let is_left_out = left_out::condition(admin, target, &outbox).await?;
-    let old_left_out_row = is_left_out
-        .as_ref()
-        .map(|condition| format!("select from {} o where {old} and {condition} limit 1", outbox.from()));
     let mut pruned = Pruned { table: table.to_string(), ..Pruned::default() };
     if !dry_run {
         admin.set("prepare to prune", SETTINGS).await?;
         if facts.daily_partitions {
             create_partitions(admin).await?;
-            let only_empty =
-                archive.is_some() || finds_row(admin, old_left_out_row.as_deref(), &facts).await?;
-            (pruned.partitions, pruned.rows) = drop_partitions(admin, target, retention, only_empty).await?;
+            (pruned.partitions, pruned.rows) = drop_partitions(admin, target, retention).await?;
         }
     }
-    let mut passed = limits.passed_rows(admin, &outbox).await?;
-    if let Some(is_left_out) = is_left_out {
-        passed.condition = format!("({} and {is_left_out} is not true)", passed.condition);
-    }
+    let passed = limits.passed_rows(admin, &outbox).await?;
     let quarantined = quarantined_rows(admin, &outbox, limits).await?;
     let conditions = Conditions { old, passed: passed.condition, quarantined };
     let (statement, is_deletable) = (facts.search(table, &conditions, !dry_run), conditions.is_deletable());
@@ -156,17 +146,8 @@ async fn prune_table(
     }
     if pruned.waiting > 0 {
         pruned.held_by = passed.held_by;
-        if finds_row(admin, old_left_out_row.as_deref(), &facts).await? {
-            pruned.held_by.push(left_out::EXPLANATION.to_owned());
-        }
     }
     Ok(pruned)
-}
-
-/// Whether there is a query, and it returns a row.
-async fn finds_row(admin: &Admin, query: Option<&str>, facts: &Facts) -> Result<bool, Error> {
-    let Some(query) = query else { return Ok(false) };
-    Ok(!search(admin, query, facts.is_indexed).await?.is_empty())
 }
 
 /// Runs [`Facts::search`] in one server process. An index is used even if the statistics still count the rows that the

@@ -60,13 +60,12 @@ pub(super) async fn drop_partitions(
     admin: &Admin,
     target: &RelayTarget,
     retention: &Retention,
-    only_empty: bool,
 ) -> Result<(Vec<String>, u64), Error> {
     let (mut names, mut rows) = (Vec::new(), 0);
     let age = interval_text(retention.older_than);
     loop {
         let parameters = [age.as_str(), target.slot()];
-        let found = if only_empty {
+        let found = if target.archive().is_some() {
             drop_empty_partition(admin, &parameters).await?
         } else {
             retry_while_locked(admin, "drop a partition of the outbox", DROP_PARTITION, &parameters).await?
@@ -84,7 +83,7 @@ pub(super) async fn drop_partitions(
     }
 }
 
-/// Drops the next partition only if an earlier run has archived or deleted all its rows.
+/// Drops the next partition only if an earlier run has moved all its rows to the archive.
 async fn drop_empty_partition(admin: &Admin, parameters: &[&str]) -> Result<Vec<Row>, Error> {
     let what = "drop an archived partition of the outbox";
     admin.begin(what).await?;

@@ -282,8 +282,7 @@ impl Model {
             event.is_timed() && !event.is_due && !event.is_cancelled && is_wanted
         };
         let kept = items.filter(|item| item.state.keeps_row() || waits_for_due_time(item));
-        let mut kept: BTreeSet<_> = kept.map(|item| item.event).collect();
-        self.keep_differing_rows(&mut kept)?;
+        let kept: BTreeSet<_> = kept.map(|item| item.event).collect();
         let mut rows = 0;
         for event in self.events.values_mut().filter(|event| event.has_row) {
             self.touched.insert(event.id.0);

@@ -199,20 +199,6 @@ impl Model {
         had_backfill && !self.relays[0].has_skipped && !self.differing_rows().is_empty()
     }
 
-    /// Adds the rows that differ from their events to those that pruning keeps. Once a relay has dropped a receipt, any other
-    /// unmarked row may stay too.
-    pub(super) fn keep_differing_rows(&self, kept: &mut BTreeSet<EventId>) -> Accepted {
-        kept.extend(self.differing_rows());
-        let may_have_dropped =
-            self.settings.mark.is_some() && self.events.values().any(|event| event.may_stay_unmarked);
-        let is_open =
-            |event: &Event| event.has_row && event.mark != Mark::Required && !kept.contains(&event.id);
-        determined(
-            !(may_have_dropped && self.events.values().any(is_open)),
-            "pruning an unmarked row after a receipt may have been dropped",
-        )
-    }
-
     fn has_open_mark(&self) -> bool {
         self.settings.mark.is_some()
             && self.events.values().any(|event| event.has_row && event.mark == Mark::Allowed)

@@ -1,4 +1,4 @@
-//! A row that differs from its event is reported and kept, and only `replay` sends it.
+//! A row that differs from its event is reported, and only `replay` sends it.
 
 use anyhow::Result;
 use testenv::eventually;
@@ -12,14 +12,6 @@ use crate::support::{LIMIT, TestEnv, expect};
 async fn wait_output(env: &TestEnv, line: &str, phrase: &str) -> Result<()> {
     eventually(format!("{line} to print {phrase:?}"), LIMIT, async || {
         Ok(expect(&env.admin, line, 0).await?.0.contains(phrase).then_some(()))
-    })
-    .await
-}
-
-async fn prune_until(env: &TestEnv, condition: &str) -> Result<()> {
-    eventually(format!("pruning to achieve {condition}"), LIMIT, async || {
-        expect(&env.admin, "prune --older-than 1d --yes", 0).await?;
-        Ok((env.text(&format!("select ({condition})::text")).await? == "true").then_some(()))
     })
     .await
 }
@@ -49,9 +41,8 @@ async fn a_backfill_does_not_repeat_events_that_were_pending_when_a_type_changed
 }
 
 #[tokio::test]
-async fn a_row_that_is_completed_after_its_insert_is_counted_shown_and_not_pruned() -> Result<()> {
+async fn a_row_that_is_completed_after_its_insert_is_counted_and_shown() -> Result<()> {
     let mut env = with_rows("late payload", "(0, 2)").await?;
-    env.execute("alter table events add occurred_at timestamptz default '2020-01-01'").await?;
     use_status(&mut env);
     set_up(&env).await?;
     let mut relay = env.start_relay().await?;
@@ -62,8 +53,7 @@ async fn a_row_that_is_completed_after_its_insert_is_counted_shown_and_not_prune
     .await?;
     relay.wait_metric("postrider_left_out_rows_total", &[], 2.0).await?;
     wait_output(&env, "status", "left out   at least 2 rows of public.events").await?;
-    prune_until(&env, "not exists (select from events where id = 3)").await?;
-    wait_ids(&env, "events", "1 2").await?;
+    wait_ids(&env, "events where status = 0", "1 2").await?;
 
     expect(&env.admin, "replay --id 1", 0).await?;
     wait_output(&env, "status", "at least 1 row of").await?;
@@ -71,30 +61,5 @@ async fn a_row_that_is_completed_after_its_insert_is_counted_shown_and_not_prune
     wait_ids(&env, "events where status = 0", "").await?;
     assert!(!expect(&env.admin, "status", 0).await?.0.contains("left out"));
     assert_eq!(received(&env).await?, "1 1 2 3");
-    relay.expect_drain().await
-}
-
-#[tokio::test]
-async fn a_daily_partition_stays_while_it_has_a_changed_row() -> Result<()> {
-    let tables = format!(
-        "{}; create table postrider.outbox_20200101 partition of postrider.outbox
-             for values from ('2020-01-01Z') to ('2020-01-02Z');
-         alter table postrider.outbox add sent_at timestamptz;
-         grant select, update on postrider.outbox to public",
-        include_str!("../../../../../../sql/outbox_partitioned.sql")
-    );
-    let mut env = TestEnv::with_tables("changed partition", &tables, &[]).await?;
-    env.set("outbox.published_at", "sent_at");
-    let mut relay = env.start_relay().await?;
-    env.execute(
-        "select postrider.emit('order', n::text, 'placed', '1', occurred_at => '2020-01-01 12:00Z') from generate_series(1, 2) n;
-         update postrider.outbox set payload = '2' where aggregate_id = '1'",
-    )
-    .await?;
-    relay.wait_metric("postrider_left_out_rows_total", &[], 1.0).await?;
-    prune_until(&env, "select count(*) = 1 from postrider.outbox").await?;
-    wait_output(&env, "prune --older-than 1d --yes", "the relay has left rows out").await?;
-    expect(&env.admin, "init --existing skip", 0).await?;
-    wait_ids(&env, "postrider.outbox where sent_at is null", "").await?;
     relay.expect_drain().await
 }
