@@ -145,9 +145,9 @@ pub(crate) fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
           or {is_restored}
           or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver))
             > coalesce({time}, (select created_at from postrider.relay where slot = {name}))) is true",
-is_restored = may_be_restored(),
-time = event_time(outbox),
-name = literal(slot),
+        is_restored = may_be_restored(),
+        time = event_time(outbox),
+        name = literal(slot),
         xid = full_xid("o.xmin"),
     )
 }

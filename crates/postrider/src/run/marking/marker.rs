@@ -17,7 +17,7 @@ use super::receipt_writer::ReceiptWriter;
 use crate::config::{Config, Outbox, build};
 use crate::health::HealthState;
 use crate::metrics::Metrics;
-use crate::output::table::{count, escape, escape_lines};
+use crate::output::table::{count, escape_lines};
 use crate::run::reuse_or_connect;
 use crate::run::source::Session;
 
@@ -204,7 +204,10 @@ impl MarkerTask {
             count(unmarked.rows, "delivered row")
         };
         let cause = unmarked.error.as_deref().unwrap_or("a relay has not acknowledged them yet");
-        Some(format!("{rows} will not be marked as published until the relay runs again: {}", escape(cause)))
+        Some(format!(
+            "{rows} will not be marked as published until the relay runs again: {}",
+            escape_lines(cause).trim_end()
+        ))
     }
 
     fn marker(&self) -> Rc<Mutex<Marker>> {
