@@ -9,8 +9,6 @@ import java.util.List;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
-import org.postgresql.PGConnection;
-import org.postgresql.core.BaseConnection;
 import postrider.Judge.Decision;
 import postrider.Judge.Phase;
 import postrider.Judge.Seen;
@@ -33,11 +31,12 @@ final class Watch {
     final Proof proof = new Proof();
     private final BooleanSupplier isShuttingDown = Workers.shutdownSignal();
 
-    /** Null while the transaction waits for a connection. */
+    /** Null while the transaction waits for a connection. Only the worker may call its methods. */
     volatile Connection connection;
     volatile long connected;
 
     private final Runnable onAnswer;
+    private volatile WatchedConnection watched;
     private Phase phase;
     private boolean isAborted;
     /** The time since the last sign of life. It is a sum of ticks, so it does not grow while the process is stalled. */
@@ -61,13 +60,21 @@ final class Watch {
         return isAborted;
     }
 
-    /** Names the connection. An implementation of {@link Transactions} that repeats the work can name another. */
-    synchronized void attach(Connection database) {
-        connected = System.nanoTime();
-        connection = database;
-        isAborted = false;
-        phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
-        showLife();
+    /**
+     * Names the connection, on the worker's thread. An implementation of {@link Transactions} that repeats the work can
+     * name another.
+     */
+    void attach(Connection database) throws SQLException {
+        // This can wait for the pool, so it must not hold the lock.
+        var found = database == null ? null : WatchedConnection.behind(database);
+        synchronized (this) {
+            connected = System.nanoTime();
+            watched = found;
+            connection = database;
+            isAborted = false;
+            phase = isHeartbeat ? Phase.HEARTBEAT : Phase.STARTING;
+            showLife();
+        }
     }
 
     synchronized void begin(Phase next) {
@@ -135,18 +142,13 @@ final class Watch {
             begin(Phase.ABORTED);
         }
         isAborted = true;
-        var database = connection;
-        Background.THREADS.execute(() -> closeSocket(database));
+        Background.THREADS.execute(watched::abort);
         return true;
     }
 
-    /** Null if the driver is hidden. A pooler invents the number. */
     Integer backendPid() {
-        try {
-            return connection.unwrap(PGConnection.class).getBackendPID();
-        } catch (SQLException | RuntimeException hidden) {
-            return null;
-        }
+        var current = watched;
+        return current == null ? null : current.backendPid();
     }
 
     static void closeSocket(Connection database) {
@@ -180,29 +182,20 @@ final class Watch {
      * {@link Connection#getWarnings} would take a second lock, and keep the handler from cancelling its statement.
      */
     private void probe() {
-        try {
-            var driver = connection.unwrap(BaseConnection.class).getQueryExecutor();
+        var current = watched;
+        if (current != null && !current.isClosed()) {
+            if (current.driver() == null) {
+                waiting = Waiting.UNKNOWN;
+                return;
+            }
+            var driver = current.driver().getQueryExecutor();
             long asked = System.nanoTime();
             driver.getWarnings();
             if (System.nanoTime() - asked > BLOCKED_NANOS && !driver.isClosed()) {
                 answered();
             }
-        } catch (SQLException | RuntimeException error) {
-            if (!isClosed()) {
-                waiting = Waiting.UNKNOWN; // A wrapper hides the driver.
-                return;
-            }
         }
         showLife();
         waiting = Waiting.NO;
-    }
-
-    /** A connection that has gone back to its pool is closed. */
-    private boolean isClosed() {
-        try {
-            return connection.isClosed();
-        } catch (SQLException | RuntimeException error) {
-            return true;
-        }
     }
 }
