@@ -9,6 +9,7 @@ from psycopg import Connection
 
 from ._database import sql
 from ._database.adapters import as_psycopg, as_transaction, binding_cursor
+from ._database.routing import on_primary
 from ._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
 from ._outbox import events
 
@@ -84,7 +85,8 @@ def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     sql.require_transaction(transaction.autocommits())
-    return sql.should_process(transaction.fetch(*sql.claim(sql.claim_arguments(inbox, message))))
+    query, parameters = sql.claim(sql.claim_arguments(inbox, message))
+    return sql.should_process(transaction.fetch(on_primary(query), parameters))
 
 
 @dataclass(frozen=True)
@@ -130,7 +132,8 @@ def begin(
 
 
 def _fetch(connection: Connection[Any], statement: sql.Statement) -> tuple[Any, ...]:
+    query, parameters = statement
     with binding_cursor(connection) as cursor:
-        cursor.execute(*statement)
+        cursor.execute(on_primary(query), parameters)
         (row,) = cursor.fetchall()
         return tuple(row)

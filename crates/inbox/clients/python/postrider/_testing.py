@@ -9,6 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from ._database import errors
+from ._database.routing import on_primary
 from ._handling.job import Job
 from ._model import Message, Outcome, with_original_route
 from ._outbox import events
@@ -27,7 +28,7 @@ RESET = """do $$ begin
     end if;
 end $$"""
 
-EMITTED = "select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e"
+EMITTED = on_primary("select coalesce(json_agg(e order by e.number), '[]')::text from postrider.emitted() e")
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,8 @@ from django.db.transaction import atomic
 
 from ._database import current, errors
 from ._database.adapters import fetch_at_once, unexpected
+from ._database.cursors import ServerCursors
+from ._database.routing import in_one_message
 from ._model import asks_to_exit
 from ._telemetry.log import log
 
@@ -40,7 +42,7 @@ class Transaction:
             if isinstance(driver, psycopg.Connection):
                 return fetch_at_once(driver, query, parameters, setup)
             with driver.cursor() as cursor:  # psycopg2
-                cursor.execute(";".join((*setup, query)), parameters or None)
+                cursor.execute(in_one_message(setup, query), parameters or None)
                 return cursor.fetchone()[0] if cursor.description else None
 
     def autocommits(self) -> bool:
@@ -59,7 +61,7 @@ class Transaction:
 
 
 def _confirm_commit(connection: Any) -> None:
-    ask = Transaction(connection).fetch
+    ask = Transaction(connection).fetch  # This sends the question as one message of the simple protocol.
     current.confirm_commit(ask, atomic(connection.alias)(ask))
 
 
@@ -94,13 +96,18 @@ class Database:
             )
         self._recycle()
         driver, is_standby, is_in_test = None, False, connection.in_atomic_block
+        cursors = ServerCursors()
         try:
             with atomic(self._alias, durable=True):
                 current.attach(driver := connection.connection)
                 if not is_in_test:
                     # This is the first hook, so its error keeps Django from running the others.
                     connection.on_commit(partial(_confirm_commit, connection))
-                yield Transaction(connection)
+                with (
+                    cursors.recording(connection, "chunked_cursor"),
+                    cursors.recording(driver, "server_cursor_factory"),
+                ):
+                    yield Transaction(connection)
         except Error as error:
             is_standby = errors.is_from_standby(error)
             raise
@@ -108,7 +115,7 @@ class Database:
             current.attach(None)
             if is_standby or current.is_aborted() or (driver is not None and driver.closed):
                 _discard_all(connection)
-            elif current.has_failed_handler() and not is_in_test:
+            elif not is_in_test and _has_leftovers(connection, cursors):
                 _close(connection)
             self._recycle()
 
@@ -132,6 +139,11 @@ class Database:
                 connection.close_if_unusable_or_obsolete()
             except Error as error:
                 log.debug("cannot close the connection of %r: %s", connection.alias, error)
+
+
+def _has_leftovers(connection: Any, cursors: ServerCursors) -> bool:
+    """A generator that a failed handler has left inside `atomic()` keeps the whole transaction open."""
+    return cursors.are_left_behind() or (current.has_failed_handler() and connection.in_atomic_block)
 
 
 def _discard_all(connection: Any) -> None:

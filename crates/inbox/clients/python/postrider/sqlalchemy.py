@@ -2,19 +2,20 @@
 
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
-from functools import lru_cache, partial
+from contextlib import contextmanager
+from functools import lru_cache
 from threading import get_ident
 from typing import Any, ClassVar, NoReturn, cast
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, TextClause, text
+from sqlalchemy import Connection, Engine, TextClause, event, text
 from sqlalchemy import Transaction as ConnectionTransaction
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
 from ._database import current, errors
 from ._database.adapters import ATTEMPT_ENDED, unexpected
+from ._database.cursors import ServerCursors
 from ._model import asks_to_exit
 from ._telemetry.log import log
 
@@ -89,11 +90,12 @@ class Database:
             _require_transactions(connection)
             transaction = Transaction(connection, self._sessions)
             transaction._waiting = []
+            cursors = ServerCursors()
             try:
-                with connection.begin():
+                with connection.begin(), _recording(cursors, connection):
                     yield transaction
             finally:
-                if current.has_failed_handler():
+                if cursors.are_left_behind():
                     connection.invalidate()
             _confirm_commit(connection)
             _after_commit(connection, transaction._waiting)
@@ -212,27 +214,26 @@ def _refuse(*_: object, **__: object) -> NoReturn:
     raise InvalidRequestError(ATTEMPT_ENDED)
 
 
+@contextmanager
+def _recording(cursors: ServerCursors, connection: Any) -> Iterator[None]:
+    """Finds the cursors of `yield_per` and `stream`, and those that a handler opens directly with psycopg."""
+
+    # The listener ends with this `Connection`, which serves one checkout from the pool.
+    @event.listens_for(connection, "before_cursor_execute", named=True)
+    def record(cursor: object, context: object, **_: object) -> None:
+        if getattr(context, "_is_server_side", False):
+            cursors.add(cursor)
+
+    with cursors.recording(connection.connection.driver_connection, "server_cursor_factory"):
+        yield
+
+
 def _confirm_commit(connection: Connection) -> None:
-    current.confirm_commit(partial(_ask_driver, connection), Transaction(connection).fetch)
+    def ask_in_transaction(query: str, parameters: Sequence[object]) -> object:
+        with connection.begin():
+            return Transaction(connection).fetch(query, parameters)
 
-
-def _ask_driver(connection: Connection, query: str, parameters: Sequence[object]) -> object:
-    """Runs a query with one parameter. SQLAlchemy would spend two more round trips on a transaction."""
-    driver: Any = connection.connection.dbapi_connection
-    placeholder = "$1" if connection.dialect.paramstyle == "numeric_dollar" else "%s"
-    try:
-        driver.autocommit = True
-    except Exception:  # A test has disabled commits, so its transaction is still open.
-        return Transaction(connection).fetch(query, parameters)
-    try:
-        with closing(driver.cursor()) as cursor:
-            cursor.execute(query % placeholder, tuple(parameters))
-            value = cursor.fetchone()[0]
-        driver.autocommit = False
-    except BaseException:
-        connection.invalidate()
-        raise
-    return value
+    current.confirm_commit(ask_in_transaction, ask_in_transaction)
 
 
 def _after_commit(_: Connection, sessions: list[_LentSession]) -> None:

@@ -1,13 +1,16 @@
 """Runs the table of commits, which all libraries share. Needs DATABASE_URL."""
 
 import unittest
+from unittest.mock import patch
 
 import psycopg
 from test_adapters import URL, message, sql
 from test_commits import TABLE
 
+import postrider
 from postrider import PoisonError
 from postrider._database.proof import QUESTION, Proof, RolledBackError, UnknownOutcomeError, with_ticket
+from postrider._database.routing import on_primary
 from postrider._handling.job import Job
 from postrider._handling.transaction import Record
 
@@ -16,6 +19,24 @@ class Table(unittest.TestCase):
     def test_statements(self) -> None:
         self.assertEqual(with_ticket("QUERY"), TABLE["ticket"])
         self.assertEqual(QUESTION.replace("%s", "$1"), TABLE["question"])
+
+    def test_routing(self) -> None:
+        for case in TABLE["routing"]:
+            self.assertEqual(on_primary(case["statement"]), case["sent"])
+
+    def test_the_helpers_mark_their_queries(self) -> None:
+        execute = psycopg.Cursor.execute
+        with (
+            psycopg.connect(URL) as database,
+            patch.object(psycopg.Cursor, "execute", autospec=True, side_effect=execute) as sent,
+        ):
+            postrider.begin(database, "routing", message()).complete(database)
+            postrider.claim(database, "routing", message())
+            postrider.cancel(database, postrider.emit(database, "order", 1, "placed", {}))
+            postrider.cancel_timer(database, "order", 1, "idle")
+            database.rollback()
+        comments = [call.args[1].partition(" select")[0] for call in sent.call_args_list]
+        self.assertEqual(comments, ["/*NO LOAD BALANCE*/"] * 6)
 
     def test_answers(self) -> None:
         errors = {"rolled_back": RolledBackError, "unknown": UnknownOutcomeError}

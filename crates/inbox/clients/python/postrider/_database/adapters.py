@@ -19,6 +19,7 @@ from psycopg.rows import tuple_row
 
 from . import current, drivers, errors, sql
 from . import url as urls
+from .routing import in_one_message
 
 
 @runtime_checkable
@@ -182,7 +183,7 @@ def fetch_at_once(
             cursor.execute(";".join(setup))
         cursor = Cursor(connection, row_factory=tuple_row).execute(query, parameters, prepare=False)
     else:
-        cursor.execute(";".join((*setup, query)), parameters or None)
+        cursor.execute(in_one_message(setup, query), parameters or None)
     return cursor.fetchall()[0][0] if move_to_last_rows(cursor) else None
 
 

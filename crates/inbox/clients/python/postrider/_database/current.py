@@ -34,11 +34,6 @@ def is_aborted() -> bool:
 
 
 def has_failed_handler() -> bool:
-    """Whether an ORM's adapter must close its connection after the rollback.
-
-    The handler's error keeps its variables alive, including cursors and generators. When they are collected,
-    they would use the connection in the middle of another transaction.
-    """
     watch = watched.get()
     return watch is not None and watch.has_failed_handler
 

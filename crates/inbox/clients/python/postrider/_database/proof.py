@@ -10,6 +10,7 @@ The libraries of all languages send the same statements, which are in crates/inb
 from collections.abc import Callable, Sequence
 
 from . import errors, sql
+from .routing import on_primary
 
 # Another server, or the same one after a crash, can give the id to another transaction. The crash of a
 # single process keeps the start time, but resets the statistics. Before version 15, reading those is slow.
@@ -72,13 +73,17 @@ class Proof:
         self.ticket = None
 
     def confirm(self, ask: Ask, ask_in_transaction: Ask) -> None:
-        """Asks the question on a connection that an adapter still holds."""
+        """Asks the question on a connection that an adapter still holds.
+
+        `ask` must use a transaction too, unless it sends one message of the simple protocol. Otherwise a
+        pooler can change the server between preparing and executing, and run another client's statement.
+        """
         if self.ticket is None:
             return
         try:
-            answer = ask(QUESTION, [self.ticket])
-            if answer == "unknown":  # A pooler can send a query outside a transaction to a standby.
-                answer = ask_in_transaction(QUESTION, [self.ticket])
+            answer = ask(on_primary(QUESTION), [self.ticket])
+            if answer == "unknown":  # Other load balancers keep only transactions on the primary.
+                answer = ask_in_transaction(on_primary(QUESTION), [self.ticket])
         except Exception as error:
             raise UnknownOutcomeError(errors.explain(error)) from None
         self.accept(answer)

@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any
 from uuid import UUID, uuid4
 
+from .._database.routing import on_primary
 from .._database.sql import Statement
 from .._telemetry import tracing
 from . import cause
@@ -57,18 +58,20 @@ def emit(
     arguments = "".join(f", {name} => {expression}" for name, expression in expressions.items())
     body = None if payload is None else _json(payload)
     return (
-        f"select postrider.{function}(%s, %s, %s, %s{arguments})::text",
+        on_primary(f"select postrider.{function}(%s, %s, %s, %s{arguments})::text"),
         [aggregate_type, _key(aggregate_id), event_type, body, *named.values()],
     )
 
 
 def cancel(event_id: object) -> Statement:
-    return "select postrider.cancel(%s::text)::text", [None if event_id is None else str(event_id)]
+    return on_primary("select postrider.cancel(%s::text)::text"), [
+        None if event_id is None else str(event_id)
+    ]
 
 
 def cancel_timer(aggregate_type: str, aggregate_id: object, name: str) -> Statement:
     parameters = [aggregate_type, _key(aggregate_id), name]
-    return "select postrider.cancel(%s::text, %s::text, %s::text)::text", parameters
+    return on_primary("select postrider.cancel(%s::text, %s::text, %s::text)::text"), parameters
 
 
 def _key(aggregate_id: object) -> str | None:

@@ -6,6 +6,7 @@ from typing import Any
 from .._database import errors
 from .._database.adapters import AsyncTransaction
 from .._database.proof import Ask, Proof, with_ticket
+from .._database.routing import on_primary
 from .judge import Phase, Seen
 
 NO_ANSWER = "the database has not answered in time, so its connection was given up"
@@ -106,7 +107,7 @@ class Watch:
             raise DeadlineError(NO_ANSWER)
         self.begin("library" if self.phase == "handler" else self.phase)
         try:
-            value = await self.transaction.fetch(query, parameters, setup)
+            value = await self.transaction.fetch(on_primary(query), parameters, list(map(on_primary, setup)))
         except Exception as error:
             self.broken |= errors.is_connection_error(error)
             raise

@@ -13,6 +13,7 @@ from psycopg.rows import tuple_row
 from .._database import current, errors, sql
 from .._database import url as urls
 from .._database.adapters import AsyncTransaction, Lent, move_to_last_rows, packages_of, unexpected
+from .._database.routing import in_one_message
 
 
 def as_psycopg(connection: Any, expected: str = "a psycopg 3 AsyncConnection") -> Any:
@@ -102,7 +103,7 @@ async def fetch_at_once(
         cursor = AsyncCursor(connection, row_factory=tuple_row)
         await cursor.execute(query, parameters, prepare=False)
     else:
-        await cursor.execute(";".join((*setup, query)), parameters or None)
+        await cursor.execute(in_one_message(setup, query), parameters or None)
     return (await cursor.fetchall())[0][0] if move_to_last_rows(cursor) else None
 
 

@@ -8,6 +8,7 @@ from uuid import UUID
 from psycopg import AsyncConnection
 
 from .._database import sql
+from .._database.routing import on_primary
 from .._model import Inbox, LeaseVerdict, Message, as_inbox, describe_failure
 from .._outbox import events
 from ._database import as_psycopg, as_transaction, binding_cursor
@@ -86,7 +87,8 @@ async def claim(connection: Any, inbox: Inbox | str, message: Message) -> bool:
     """
     inbox, transaction = as_inbox(inbox), as_transaction(connection)
     sql.require_transaction(await transaction.autocommits())
-    return sql.should_process(await transaction.fetch(*sql.claim(sql.claim_arguments(inbox, message))))
+    query, parameters = sql.claim(sql.claim_arguments(inbox, message))
+    return sql.should_process(await transaction.fetch(on_primary(query), parameters))
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,8 @@ async def begin(
 
 
 async def _fetch(connection: AsyncConnection[Any], statement: sql.Statement) -> tuple[Any, ...]:
+    query, parameters = statement
     async with binding_cursor(connection) as cursor:
-        await cursor.execute(*statement)
+        await cursor.execute(on_primary(query), parameters)
         (row,) = await cursor.fetchall()
         return tuple(row)

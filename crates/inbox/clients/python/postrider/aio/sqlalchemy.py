@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from .. import sqlalchemy as blocking
-from .._database import current
 from .._database.adapters import unexpected
+from .._database.cursors import ServerCursors
 
 
 class Transaction:
@@ -83,11 +83,13 @@ class Database:
                     await connection.run_sync(blocking._require_transactions)
                     transaction = Transaction(connection, self._sessions)
                     transaction._waiting = []
+                    cursors = ServerCursors()
                     try:
                         async with connection.begin():
-                            yield transaction
+                            with blocking._recording(cursors, connection.sync_connection):
+                                yield transaction
                     finally:
-                        if current.has_failed_handler():
+                        if cursors.are_left_behind():
                             await connection.invalidate()
                     await connection.run_sync(blocking._confirm_commit)
                     await connection.run_sync(blocking._after_commit, transaction._waiting)
