@@ -8,6 +8,7 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Transaction};
 
 use crate::error::Error;
+use crate::routing::on_primary;
 
 /// Parameters: consumer, message id, source, aggregate, sequence number, `start_at_one`, content hash.
 pub(crate) const CLAIM: &str = "select postrider.inbox_claim($1, $2, $3, null, $4, $5, $6, $7)";
@@ -182,7 +183,7 @@ impl Inbox {
             (&self.start_at_one, Type::BOOL),
             (&message.hash(), Type::BYTEA),
         ];
-        let verdict = transaction.query_typed_one(CLAIM, parameters).await?;
+        let verdict = transaction.query_typed_one(&on_primary(CLAIM), parameters).await?;
         Verdict::parse(verdict.try_get(0)?)
     }
 
@@ -220,7 +221,7 @@ impl Inbox {
             (&seq, Type::INT8),
             (&message.source, Type::TEXT),
         ];
-        match client.query_typed_one(SET_BASELINE, parameters).await {
+        match client.query_typed_one(&on_primary(SET_BASELINE), parameters).await {
             Err(error) if !error.code().is_some_and(|code| can_skip_baseline(code.code())) => {
                 Err(error.into())
             }
@@ -241,7 +242,7 @@ impl Inbox {
             (&error, Type::TEXT),
             (&message.source, Type::TEXT),
         ];
-        let failed = client.query_typed_one(call, parameters).await?;
+        let failed = client.query_typed_one(&on_primary(call), parameters).await?;
         Ok(match failed.try_get(0)? {
             Some(attempts) => Some(Failed { attempts, first_at: failed.try_get(1)? }),
             None => None,
@@ -263,7 +264,7 @@ impl Inbox {
             (&seq, Type::INT8),
             (&source, Type::TEXT),
         ];
-        client.query_typed_one(call, parameters).await?;
+        client.query_typed_one(&on_primary(call), parameters).await?;
         Ok(())
     }
 
@@ -279,7 +280,7 @@ impl Inbox {
         let call = "select postrider.inbox_prune(make_interval(secs => $1), $2, $3)";
         let parameters: &Parameters<'_> =
             &[(&older_than.as_secs_f64(), Type::FLOAT8), (&batch, Type::INT4), (&self.consumer, Type::TEXT)];
-        let pruned = client.query_typed_one(call, parameters).await?;
+        let pruned = client.query_typed_one(&on_primary(call), parameters).await?;
         Ok(pruned.try_get(0)?)
     }
 }

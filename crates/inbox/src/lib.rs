@@ -132,6 +132,7 @@ pub mod consumer;
 mod error;
 mod inbox;
 pub mod outbox;
+mod routing;
 #[cfg(feature = "sqlx")]
 pub mod sqlx;
 #[cfg(feature = "sqlx-0_9")]

@@ -25,6 +25,7 @@ use std::time::SystemTime;
 
 use tokio_postgres::Transaction;
 
+use crate::routing::on_primary;
 pub(crate) use call::Call;
 pub use error::OutboxError;
 pub use event::NewEvent;
@@ -73,5 +74,5 @@ pub async fn cancel_timer_of(
 }
 
 async fn run(transaction: &Transaction<'_>, call: Call) -> Result<String, OutboxError> {
-    Ok(transaction.query_typed_one(&call.statement(), &call.parameters()).await?.try_get(0)?)
+    Ok(transaction.query_typed_one(&on_primary(&call.statement()), &call.parameters()).await?.try_get(0)?)
 }

@@ -52,8 +52,8 @@ use crate::error::Error;
 use crate::inbox::{Failed, Inbox, Message, Verdict};
 
 impl Inbox {
-    /// Like [`Inbox::claim`], in a transaction of sqlx 0.8. The first call on a connection takes an extra round
-    /// trip to prepare the statement.
+    /// Like [`Inbox::claim`], in a transaction of sqlx 0.8. Preparing the statement takes an extra round trip. It
+    /// stays prepared if the connection has other prepared statements.
     pub async fn claim_sqlx(
         &self,
         transaction: &mut Transaction<'_, Postgres>,

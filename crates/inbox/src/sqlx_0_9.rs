@@ -35,8 +35,8 @@ pub enum Error {
 }
 
 impl Inbox {
-    /// Like [`Inbox::claim`], in a transaction of sqlx 0.9. The first call on a connection takes an extra round
-    /// trip to prepare the statement.
+    /// Like [`Inbox::claim`], in a transaction of sqlx 0.9. Preparing the statement takes an extra round trip. It
+    /// stays prepared if the connection has other prepared statements.
     pub async fn claim_sqlx_0_9(
         &self,
         transaction: &mut Transaction<'_, Postgres>,

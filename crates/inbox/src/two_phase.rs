@@ -10,6 +10,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::error::Error;
 use crate::inbox::{Inbox, Message, Parameters, storable_texts};
+use crate::routing::on_primary;
 
 /// What to do with a message whose effect lies outside the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,7 +120,7 @@ impl TwoPhase {
             (&self.owner, Type::TEXT),
             (&message.hash(), Type::BYTEA),
         ];
-        let begun = client.query_typed_one(call, parameters).await?;
+        let begun = client.query_typed_one(&on_primary(call), parameters).await?;
         let fence = || -> Result<Fence, Error> {
             Ok(Fence { id: id.to_owned(), source: source.to_owned(), number: begun.try_get(1)? })
         };
@@ -182,6 +183,6 @@ impl TwoPhase {
             argument,
             (&fence.source, Type::TEXT),
         ];
-        Ok(client.query_typed_one(call, parameters).await?)
+        Ok(client.query_typed_one(&on_primary(call), parameters).await?)
     }
 }

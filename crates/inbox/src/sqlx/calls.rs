@@ -3,11 +3,14 @@
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::query::{fetch_optional, known_error};
-use super::sqlx::{self, Executor as _, PgConnection, Postgres, Row as _, Transaction};
+use super::query::{fetch_optional, known_error, query_for};
+use super::sqlx::postgres::{PgArguments, PgRow};
+use super::sqlx::query::Query;
+use super::sqlx::{self, Connection as _, Executor as _, PgConnection, Postgres, Row as _, Transaction};
 use crate::error::Error;
 use crate::inbox::{CLAIM, Failed, Inbox, Message, SET_BASELINE, can_skip_baseline, storable_texts};
 use crate::outbox::{Call, NewEvent, OutboxError};
+use crate::routing::on_primary;
 
 /// Returns the name of the verdict.
 pub(super) async fn claim(
@@ -16,7 +19,7 @@ pub(super) async fn claim(
     message: Message<'_>,
 ) -> Result<String, sqlx::Error> {
     let (aggregate, seq) = message.sequence.unzip();
-    sqlx::query_scalar(CLAIM)
+    query_for(connection, &on_primary(CLAIM))
         .bind(inbox.consumer())
         .bind(message.id)
         .bind(message.source)
@@ -25,7 +28,8 @@ pub(super) async fn claim(
         .bind(inbox.start_at_one)
         .bind(message.hash())
         .fetch_one(connection)
-        .await
+        .await?
+        .try_get(0)
 }
 
 pub(super) async fn record_failure(
@@ -50,14 +54,14 @@ async fn set_baseline(
     message: Message<'_>,
 ) -> Result<(), sqlx::Error> {
     let Some((aggregate, seq)) = inbox.baseline(message) else { return Ok(()) };
-    let set = sqlx::query(SET_BASELINE)
+    let statement = on_primary(SET_BASELINE);
+    let set = query_for(connection, &statement)
         .bind(inbox.consumer())
         .bind(message.id)
         .bind(aggregate)
         .bind(seq)
-        .bind(message.source)
-        .execute(connection);
-    match set.await {
+        .bind(message.source);
+    match fetch_in_transaction(connection, set).await {
         Err(sqlx::Error::Database(error)) if error.code().is_some_and(|code| can_skip_baseline(&code)) => {
             Ok(())
         }
@@ -72,16 +76,16 @@ async fn record(
     error: &str,
 ) -> Result<Option<Failed>, sqlx::Error> {
     // Reading the time as a number avoids depending on one of sqlx's date and time features.
-    let failed = sqlx::query(
+    let statement = on_primary(
         "select attempts, extract(epoch from first_failed_at)::float8
          from postrider.inbox_record_failure($1, $2, $3, $4)",
-    )
-    .bind(inbox.consumer())
-    .bind(message.id)
-    .bind(error)
-    .bind(message.source)
-    .fetch_one(connection)
-    .await?;
+    );
+    let call = query_for(connection, &statement)
+        .bind(inbox.consumer())
+        .bind(message.id)
+        .bind(error)
+        .bind(message.source);
+    let failed = fetch_in_transaction(connection, call).await?;
     Ok(match failed.try_get(0)? {
         Some(attempts) => {
             let first_at = UNIX_EPOCH + Duration::from_secs_f64(failed.try_get(1)?);
@@ -89,6 +93,21 @@ async fn record(
         }
         None => None,
     })
+}
+
+async fn fetch_in_transaction(
+    connection: &mut PgConnection,
+    query: Query<'_, Postgres, PgArguments>,
+) -> Result<PgRow, sqlx::Error> {
+    let mut transaction = connection.begin().await?;
+    match query.fetch_one(&mut *transaction).await {
+        Ok(row) => transaction.commit().await.map(|()| row),
+        Err(error) => {
+            // Dropping the transaction would delay the rollback until the connection is used again.
+            let _ = transaction.rollback().await;
+            Err(error)
+        }
+    }
 }
 
 /// Like [`commit`](crate::commit), for sqlx, which does not detect an aborted transaction either.
@@ -145,6 +164,6 @@ pub async fn cancel_timer_of(
 }
 
 async fn run(connection: &mut PgConnection, call: Call) -> Result<String, OutboxError> {
-    let row = fetch_optional(connection, &call.statement(), &call.parameters()).await?;
+    let row = fetch_optional(connection, &on_primary(&call.statement()), &call.parameters()).await?;
     Ok(row.ok_or(sqlx::Error::RowNotFound)?.try_get(0)?)
 }

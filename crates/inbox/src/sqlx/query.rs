@@ -9,11 +9,22 @@ use tokio_postgres::types::{self, ToSql, Type};
 use super::sqlx::encode::IsNull;
 use super::sqlx::error::BoxDynError;
 use super::sqlx::postgres::types::Oid;
-use super::sqlx::postgres::{PgArgumentBuffer, PgDatabaseError, PgRow, PgTypeInfo};
+use super::sqlx::postgres::{PgArgumentBuffer, PgArguments, PgDatabaseError, PgRow, PgTypeInfo};
+use super::sqlx::query::Query;
 use super::sqlx::{self, Connection as _, Encode, PgConnection, Postgres};
 use super::trusted;
 use crate::error::Error;
 use crate::inbox::Parameters;
+
+/// Builds a query, which must run inside a transaction. sqlx prepares and executes in two exchanges, and a pooler could
+/// otherwise change the server between them.
+pub(super) fn query_for<'a>(
+    connection: &PgConnection,
+    statement: &'a str,
+) -> Query<'a, Postgres, PgArguments> {
+    // Some poolers cannot keep prepared statements, so they are used only if the application has some too.
+    sqlx::query(trusted(statement)).persistent(connection.cached_statements_size() > 0)
+}
 
 /// Runs a statement inside a transaction, and returns its first row.
 pub(crate) async fn fetch_optional(
@@ -21,8 +32,7 @@ pub(crate) async fn fetch_optional(
     statement: &str,
     parameters: &Parameters<'_>,
 ) -> Result<Option<PgRow>, sqlx::Error> {
-    // Some poolers cannot keep prepared statements, so they are used only if the application has some too.
-    let mut query = sqlx::query(trusted(statement)).persistent(connection.cached_statements_size() > 0);
+    let mut query = query_for(connection, statement);
     for (value, kind) in parameters {
         query = query.bind(Parameter(*value, kind));
     }

@@ -30,13 +30,10 @@ internal static class Proof
         // A test's mock returns no ticket.
         if ((answer as string)?.Split('@') is not [_, var ticket]) return;
 
-        var status = await Sql.ScalarAsync(connection, null, Question, [ticket], cancellation).ConfigureAwait(false);
-        if (status is "unknown")
-        {
-            // A pooler can send a query outside a transaction to a standby.
-            using var asking = await connection.BeginTransactionAsync(cancellation).ConfigureAwait(false);
-            status = await Sql.ScalarAsync(asking, Question, [ticket], cancellation).ConfigureAwait(false);
-        }
+        // The transaction keeps a pooler from changing the server in the middle of the question.
+        using var asking = await connection.BeginTransactionAsync(cancellation).ConfigureAwait(false);
+        var status = await Sql.ScalarAsync(asking, Question, [ticket], cancellation).ConfigureAwait(false);
+        await asking.CommitAsync(cancellation).ConfigureAwait(false);
         if (status is "committed" or "nested") return;
         throw new InvalidOperationException(status is "aborted"
             ? "PostgreSQL rolled the transaction back instead of committing it. Look for code that ignores an SQL"

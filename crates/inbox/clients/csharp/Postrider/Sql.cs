@@ -4,18 +4,16 @@ namespace Postrider;
 
 internal static class Sql
 {
-    /// <summary>Runs a statement with positional parameters, which Npgsql supports from version 6.</summary>
-    internal static async Task<object?> ScalarAsync(
-        DbTransaction transaction, string sql, object?[] values, CancellationToken cancellation) =>
-        await ScalarAsync(ConnectionOf(transaction), transaction, sql, values, cancellation).ConfigureAwait(false);
+    // Pgpool-II could otherwise send a query to a standby, even inside a transaction.
+    private const string OnPrimary = "/*NO LOAD BALANCE*/ ";
 
-    /// <summary>Runs a statement that may be outside a transaction.</summary>
+    /// <summary>Runs a query with positional parameters, which Npgsql supports from version 6.</summary>
     internal static async Task<object?> ScalarAsync(
-        DbConnection connection, DbTransaction? transaction, string sql, object?[] values, CancellationToken cancellation)
+        DbTransaction transaction, string sql, object?[] values, CancellationToken cancellation)
     {
-        using var command = connection.CreateCommand();
+        using var command = ConnectionOf(transaction).CreateCommand();
         command.Transaction = transaction;
-        command.CommandText = sql;
+        command.CommandText = OnPrimary + sql;
         foreach (var value in values)
         {
             var parameter = command.CreateParameter();

@@ -251,34 +251,3 @@ func TestAFaultyDatabaseCausesNoAcknowledgement(t *testing.T) {
 		equal(t, completed(t), "a1")
 	})
 }
-
-// questions is a tracer of pgx that notes the transaction status in which each question is asked.
-type questions struct {
-	statuses  string
-	toStandby bool // A question outside a transaction gets the answer of another server.
-}
-
-func (q *questions) TraceQueryStart(ctx context.Context, conn *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
-	if status := conn.PgConn().TxStatus(); strings.Contains(query.SQL, "pg_xact_status") {
-		q.statuses += string(status)
-		if q.toStandby && status == 'I' {
-			query.Args[len(query.Args)-1] = "7 1/1"
-		}
-	}
-	return ctx
-}
-
-func (*questions) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
-
-func TestSQLAsksInATransactionOnlyAfterReachingAStandby(t *testing.T) {
-	for expected, asked := range map[string]*questions{"I": {}, "IT": {toStandby: true}} {
-		config := must(pgx.ParseConfig(url))
-		config.Tracer = asked
-		pool := stdlib.OpenDB(*config)
-		processor := processorIn(t, inbox.SQL(pool), retrying)
-		equal(t, must(processor.Process(ctx, numbered(expected, 1), doNothing)), inbox.Process)
-		equal(t, must(processor.Process(ctx, numbered(expected, 1), doNothing)), inbox.Duplicate)
-		equal(t, asked.statuses, expected)
-		equal(t, pool.Close(), nil)
-	}
-}

@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+
+	"postrider/internal/routing"
 )
 
 var errNoWork = errors.New("the Database function has returned nil without running its work: it must call work in each transaction")
@@ -61,19 +63,11 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 	}
 }
 
-// askOn asks about a commit on the connection that has sent it, which normally takes one round trip.
+// askOn asks about a commit on the connection that has sent it.
 func askOn(ctx context.Context, conn *sql.Conn, question statement) (string, error) {
-	answer, err := fetchValue(ctx, conn, question)
-	if answer != "unknown" {
-		return answer, err
-	}
-	// A pooler can send a query outside a transaction to a standby.
-	tx, err := conn.BeginTx(ctx, nil)
-	if err != nil {
-		return "", err
-	}
-	defer func() { _ = tx.Rollback() }()
-	return fetchValue(ctx, tx, question)
+	var answer sql.NullString
+	err := routing.ScanInTransaction(ctx, conn, &answer, question.text, question.arguments...)
+	return answer.String, err
 }
 
 // statement is a query for one value, which may be null.
@@ -190,7 +184,7 @@ func (s *sqlSession) isBusy(ctx context.Context) bool {
 }
 
 func (s *sqlSession) exec(ctx context.Context, text string, arguments ...any) error {
-	_, err := s.tx.ExecContext(ctx, text, arguments...)
+	_, err := s.tx.ExecContext(ctx, routing.OnPrimary(text), arguments...)
 	return err
 }
 
@@ -204,11 +198,7 @@ func (s *sqlSession) fetch(ctx context.Context, setup []statement, query stateme
 			return "", err
 		}
 	}
-	return fetchValue(ctx, s.tx, query)
-}
-
-func fetchValue(ctx context.Context, db SQLTx, query statement) (string, error) {
 	var value sql.NullString
-	err := db.QueryRowContext(ctx, query.text, query.arguments...).Scan(&value)
+	err := s.tx.QueryRowContext(ctx, routing.OnPrimary(query.text), query.arguments...).Scan(&value)
 	return value.String, err
 }

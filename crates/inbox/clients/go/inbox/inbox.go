@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"postrider/internal/routing"
 	"postrider/internal/txerror"
 )
 
@@ -101,7 +102,9 @@ func (i Inbox) claimWith(m Message, query func(statement) row) (bool, error) {
 		return false, err
 	}
 	var verdict string
-	if err := query(i.claimStatement(c, anyIsolation)).Scan(&verdict); err != nil {
+	call := i.claimStatement(c, anyIsolation)
+	call.text = routing.OnPrimary(call.text)
+	if err := query(call).Scan(&verdict); err != nil {
 		return false, txerror.Explain(err)
 	}
 	return Verdict(verdict) == Process, Verdict(verdict).err()

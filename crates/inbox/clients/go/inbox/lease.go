@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"postrider/internal/routing"
 )
 
 // Querier is implemented by pgx's connections, pools and transactions.
@@ -31,7 +33,7 @@ func (i Inbox) Begin(ctx context.Context, db Querier, m Message, duration time.D
 	const query = `select verdict, coalesce(fence, 0)
 		from postrider.inbox_begin($1, $2, source => $3, content_sha256 => decode($4, 'hex'), lease => $5)`
 	lease := Lease{inbox: i, messageID: m.ID}
-	row := db.QueryRow(ctx, query, i.Consumer, m.ID, i.Source, m.hash(), duration)
+	row := queryAtOnce(ctx, db, query, i.Consumer, m.ID, i.Source, m.hash(), duration)
 	if err := row.Scan(&lease.Verdict, &lease.Fence); err != nil {
 		return Lease{}, err
 	}
@@ -55,5 +57,11 @@ func (l Lease) Extend(ctx context.Context, db Querier, duration time.Duration) e
 
 func (l Lease) update(ctx context.Context, db Querier, function string, value any) error {
 	query := "select postrider." + function + "($1, $2, $3, $4, source => $5)"
-	return db.QueryRow(ctx, query, l.inbox.Consumer, l.messageID, l.Fence, value, l.inbox.Source).Scan(nil)
+	return queryAtOnce(ctx, db, query, l.inbox.Consumer, l.messageID, l.Fence, value, l.inbox.Source).Scan(nil)
+}
+
+// queryAtOnce prepares and executes a query in one exchange, whatever the connection's default mode is. The exchange is
+// an implicit transaction, so a pooler cannot change the server in the middle of it.
+func queryAtOnce(ctx context.Context, db Querier, query string, arguments ...any) pgx.Row {
+	return db.QueryRow(ctx, routing.OnPrimary(query), append([]any{pgx.QueryExecModeExec}, arguments...)...)
 }

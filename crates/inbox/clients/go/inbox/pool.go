@@ -18,6 +18,8 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgproto3"
+
+	"postrider/internal/routing"
 )
 
 // pool opens pgx connections as they are needed, and keeps them.
@@ -172,7 +174,7 @@ func (p *pool) closeIdle() {
 }
 
 func (c *pooled) exec(ctx context.Context, text string, arguments ...any) error {
-	_, err := c.conn.Exec(ctx, text, arguments...)
+	_, err := c.conn.Exec(ctx, routing.OnPrimary(text), arguments...)
 	return err
 }
 
@@ -190,8 +192,12 @@ func (c *pooled) finish(ctx context.Context, text string) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	// Pgpool-II would send a single text with both statements only to the primary, and leave the standby's transaction open.
+	var batch pgx.Batch
+	batch.Queue(text)
+	batch.Queue("commit")
 	// The watchdog closes the socket if need be, so pgx need not start a goroutine to watch the context.
-	return c.exec(context.Background(), text+"; commit")
+	return c.conn.SendBatch(context.Background(), &batch).Close()
 }
 
 // fetch sends the query in one round trip. If there is a setup, that includes BEGIN and the setup.
@@ -201,10 +207,10 @@ func (c *pooled) fetch(ctx context.Context, setup []statement, query statement) 
 		batch.Queue("begin")
 	}
 	for _, step := range setup {
-		batch.Queue(step.text, step.arguments...)
+		batch.Queue(routing.OnPrimary(step.text), step.arguments...)
 	}
 	var value sql.NullString
-	batch.Queue(query.text, query.arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(&value) })
+	batch.Queue(routing.OnPrimary(query.text), query.arguments...).QueryRow(func(row pgx.Row) error { return row.Scan(&value) })
 	if err := ctx.Err(); err != nil {
 		return "", err
 	}

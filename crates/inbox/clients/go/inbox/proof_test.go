@@ -6,10 +6,13 @@ import (
 	"errors"
 	"os"
 	"testing"
+
+	"postrider/internal/routing"
 )
 
 type commitsTable struct {
 	Ticket, Question string
+	Routing          []struct{ Statement, Sent string }
 	Answers          []struct{ Answer, Expect string }
 	Batches          []struct {
 		Name, Error, State string
@@ -21,7 +24,7 @@ type commitsTable struct {
 // sharedCommits reads the table that all libraries share.
 func sharedCommits(t *testing.T) (table commitsTable) {
 	text, err := os.ReadFile("../../../tests/commits.json")
-	if err = cmp.Or(err, json.Unmarshal(text, &table)); err != nil || len(table.Answers) == 0 || len(table.Batches) == 0 {
+	if err = cmp.Or(err, json.Unmarshal(text, &table)); err != nil || len(table.Answers) == 0 || len(table.Routing) == 0 || len(table.Batches) == 0 {
 		t.Fatal("cannot read the cases:", err)
 	}
 	return table
@@ -31,6 +34,14 @@ func TestTheStatementsOfTheProof(t *testing.T) {
 	table := sharedCommits(t)
 	if ticket := withTicket(statement{text: "QUERY"}).text; ticket != table.Ticket || questionSQL != table.Question {
 		t.Errorf("these differ from the table:\n%s\n%s", ticket, questionSQL)
+	}
+}
+
+func TestQueriesAreMarkedForThePrimary(t *testing.T) {
+	for _, c := range sharedCommits(t).Routing {
+		if sent := routing.OnPrimary(c.Statement); sent != c.Sent {
+			t.Errorf("got %q, want %q", sent, c.Sent)
+		}
 	}
 }
 

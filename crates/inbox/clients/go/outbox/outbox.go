@@ -14,6 +14,7 @@ import (
 	"go.opentelemetry.io/otel/propagation"
 
 	"postrider/internal/cause"
+	"postrider/internal/routing"
 	"postrider/internal/txerror"
 )
 
@@ -112,21 +113,29 @@ func CancelSQL(ctx context.Context, tx SQLTx, id string) error {
 	return onSQL(ctx, tx, "an event was cancelled").scan(new(any), cancel, id)
 }
 
-type rowQuery func(query string, arguments ...any) pgx.Row
+type rowQuery func(result any, query string, arguments ...any) error
 
 func (q rowQuery) scan(result any, query string, arguments ...any) error {
-	return txerror.Explain(q(query, arguments...).Scan(result))
+	return txerror.Explain(q(result, query, arguments...))
 }
 
 func onPgx(ctx context.Context, tx pgx.Tx) rowQuery {
-	return func(query string, arguments ...any) pgx.Row { return tx.QueryRow(ctx, query, arguments...) }
+	return func(result any, query string, arguments ...any) error {
+		return tx.QueryRow(ctx, routing.OnPrimary(query), arguments...).Scan(result)
+	}
 }
 
 func onSQL(ctx context.Context, tx SQLTx, action string) rowQuery {
 	if _, isTransaction := tx.(interface{ Commit() error }); !isTransaction {
 		slog.WarnContext(ctx, action+" outside a transaction, so it commits even if your other writes do not")
 	}
-	return func(query string, arguments ...any) pgx.Row { return tx.QueryRowContext(ctx, query, arguments...) }
+	return func(result any, query string, arguments ...any) error {
+		// A single connection may be inside the caller's transaction, which must not be committed here.
+		if pool, isPool := tx.(*sql.DB); isPool {
+			return routing.ScanInTransaction(ctx, pool, result, query, arguments...)
+		}
+		return tx.QueryRowContext(ctx, routing.OnPrimary(query), arguments...).Scan(result)
+	}
 }
 
 // write calls postrider.schedule if timer points to a name, and otherwise postrider.emit.

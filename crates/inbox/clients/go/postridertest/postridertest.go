@@ -19,6 +19,7 @@ import (
 
 	"postrider/inbox"
 	"postrider/internal/header"
+	"postrider/internal/routing"
 )
 
 // Event is an event in the outbox. It may gain fields.
@@ -205,10 +206,11 @@ type sqlConnection interface {
 
 // run executes a statement, and stores its only value in result unless that is nil.
 func run(ctx context.Context, db any, statement string, result *string) (err error) {
+	statement = routing.OnPrimary(statement)
 	switch db := db.(type) {
 	case pgxConnection:
 		if result != nil {
-			return db.QueryRow(ctx, statement).Scan(result)
+			return db.QueryRow(ctx, statement, pgx.QueryExecModeExec).Scan(result)
 		}
 		_, err = db.Exec(ctx, statement)
 	case sqlConnection:

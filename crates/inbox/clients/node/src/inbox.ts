@@ -2,6 +2,7 @@
 
 import type { ClientBase, Pool } from 'pg';
 import { asQueryable, autocommits, type Transaction } from './database/orms';
+import { onPrimary } from './database/routing';
 import { fetch, interval } from './database/sql';
 import { asInbox, claimOf, claimStatement, hash, shouldProcess, validId } from './handling/claims';
 import { describeFailure, unexpected } from './model/errors';
@@ -51,13 +52,13 @@ export async function begin(
   }
   const { consumer, source = '' } = asInbox(inbox);
   const key = [consumer, validId(message), source];
-  const query = `select verdict, fence::int
-    from postrider.inbox_begin($1, $2, $3, content_sha256 => decode($4, 'hex'), lease => $5)`;
+  const query = onPrimary(`select verdict, fence::int
+    from postrider.inbox_begin($1, $2, $3, content_sha256 => decode($4, 'hex'), lease => $5)`);
   const { verdict, fence } = (await client.query(query, [...key, hash(message), interval(leaseMs)])).rows[0];
   shouldProcess(verdict);
   const update = async (on: ClientBase | Pool, call: string, argument: string, value?: string) => {
     const text = `select postrider.${call}($1, $2, source => $3, fence => $4, ${argument} => $5)`;
-    await on.query(text, [...key, fence, value]);
+    await on.query(onPrimary(text), [...key, fence, value]);
   };
   return {
     verdict,

@@ -3,8 +3,9 @@
 import assert from 'node:assert/strict';
 import { after, test } from 'node:test';
 import pg from 'pg';
-import { PoisonError } from 'postrider';
+import { begin, PoisonError } from 'postrider';
 import { meaningOf, QUESTION, withTicket } from '../dist/database/proof.js';
+import { onPrimary } from '../dist/database/routing.js';
 import { Job } from '../dist/handling/job.js';
 import { Runner } from '../dist/handling/runner.js';
 import { TransactionRecord } from '../dist/handling/transaction.js';
@@ -30,6 +31,17 @@ async function runBatch(t, ids, handler) {
 
 test('the statements are those of all libraries', () => {
   assert.deepEqual([withTicket('QUERY'), QUESTION], [table.ticket, table.question]);
+});
+
+test('queries are marked for the primary', () => {
+  for (const { statement, sent } of table.routing) assert.equal(onPrimary(statement), sent);
+});
+
+test('the queries of a lease are marked too', async (t) => {
+  const query = t.mock.method(pool, 'query');
+  await (await begin(pool, t.name, job('E-1').message)).complete(pool);
+  const comments = query.mock.calls.map((call) => call.arguments[0].split(' select')[0]);
+  assert.deepEqual(comments, Array(2).fill('/*NO LOAD BALANCE*/'));
 });
 
 for (const { answer, expect } of table.answers) {

@@ -12,6 +12,7 @@ use crate::consumer::errors::{
 use crate::consumer::event::Event;
 use crate::consumer::handle_error::HandleError;
 use crate::inbox::Parameters;
+use crate::routing::on_primary;
 
 /// A commit runs the query of a held cursor, and this one fails. The cursor and the savepoint exist only in the
 /// consumer's transaction, so they also reveal that a handler has replaced it.
@@ -80,7 +81,7 @@ impl<'a> Transaction<'a> {
         statement: &str,
         parameters: &Parameters<'_>,
     ) -> Result<Option<Row>, BoxError> {
-        self.usage.wait(Phase::Library, self.raw.query(statement, parameters)).await
+        self.usage.wait(Phase::Library, self.raw.query(&on_primary(statement), parameters)).await
     }
 
     pub(crate) async fn query_one(
@@ -93,7 +94,7 @@ impl<'a> Transaction<'a> {
 
     /// Runs statements without parameters, and returns the first value.
     pub(crate) async fn execute(&mut self, statements: &str) -> Result<Option<String>, BoxError> {
-        self.usage.wait(Phase::Library, self.raw.execute(statements)).await
+        self.usage.wait(Phase::Library, self.raw.execute(&on_primary(statements))).await
     }
 
     /// Tells the heartbeats which of the server's processes has made the claim.

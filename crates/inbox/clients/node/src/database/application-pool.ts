@@ -5,7 +5,7 @@ import { Client, Pool, type PoolClient } from 'pg';
 import { destroy } from './open-results';
 import { Pool as OwnPool } from './own-pool';
 import type { Borrower, Connection, Source } from './source';
-import { type Database, nestedAdapters, plainQueries } from './sql';
+import { type Database, nestedAdapters, ownAdapters } from './sql';
 
 const current = new AsyncLocalStorage<Borrower>();
 /** The pg clients on which a transaction of the library is running. */
@@ -24,8 +24,7 @@ export function borrowing<T>(database: Database<T>): Source<T> {
       await work(transaction, sql).finally(() => inUse.delete(sql));
     });
   if (nestedAdapters.has(database)) nestedAdapters.add(source);
-  const plain = plainQueries.get(database);
-  if (plain) plainQueries.set(source, plain);
+  if (ownAdapters.has(database)) ownAdapters.add(source);
   return source;
 }
 

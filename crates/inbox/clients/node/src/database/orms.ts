@@ -6,7 +6,7 @@ import { sqlstate, unexpected, withoutValues } from '../model/errors';
 import { ignore, noteBorrowed } from './application-pool';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
 import { RETURNED, withClient } from './revocable';
-import { ACCEPTED, type Database, nestedAdapters, plainQueries, type Queryable } from './sql';
+import { ACCEPTED, type Database, nestedAdapters, ownAdapters, type Queryable } from './sql';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -85,9 +85,7 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
 /** Lets the library ask about a commit in one round trip. An application's wrapper may only offer transactions. */
 function withPlainQueries<T>(adapter: Database<T>, client: object): Database<T> {
   const kind = kindOf(client);
-  if (kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle') {
-    plainQueries.set(adapter, asQueryable(client as Transaction));
-  }
+  if (kind === 'prisma' || kind === 'prisma8' || kind === 'drizzle') ownAdapters.add(adapter);
   return adapter;
 }
 

@@ -1,5 +1,6 @@
 /** Runs the library's SQL through Prisma 8, which shares no method with earlier versions. */
 
+import { ON_PRIMARY } from './routing';
 import type { Queryable } from './sql';
 
 /** A client or a transaction. */
@@ -28,14 +29,14 @@ export function prisma8Queryable(transaction: Prisma8Transaction): Queryable {
   };
   return {
     async query(text, values) {
-      if (!/^(select|with|fetch)\b/.test(text)) {
+      if (!text.startsWith(ON_PRIMARY) && !text.startsWith('fetch')) {
         await transaction.execute(raw(text, values).affectedCount().build());
         return { rows: [] };
       }
       // Prisma must know the columns. The library reads only the first, which gets the name that it has in a FETCH.
       const named = text.startsWith('fetch')
         ? text
-        : `with result (verdict) as materialized (${text}) select verdict::text from result`;
+        : `${ON_PRIMARY}with result (verdict) as materialized (${text}) select verdict::text from result`;
       return { rows: (await transaction.query(raw(named, values).returnsRow(COLUMNS).build())) as unknown[] };
     },
   };

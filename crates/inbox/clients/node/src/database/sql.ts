@@ -2,6 +2,7 @@
 
 import { type Client, escapeLiteral, type QueryResult } from 'pg';
 import { RolledBackError } from './proof';
+import { onPrimary } from './routing';
 
 /** Runs one statement with `$1` placeholders. A pg client has this shape. */
 export interface Queryable {
@@ -21,8 +22,8 @@ export const ACCEPTED =
 /** The adapters that were made from an open transaction. They only suit a test that rolls it back. */
 export const nestedAdapters = new WeakSet<object>();
 
-/** For the library's own adapters, a way to run a statement through the ORM without BEGIN and COMMIT. */
-export const plainQueries = new WeakMap<object, Queryable>();
+/** The library's own adapters, whose pg pool it may also use directly. */
+export const ownAdapters = new WeakSet<object>();
 
 /** A query for at most one value. Its parameters are text, which every driver can send. */
 export type Statement = [text: string, values?: (string | null)[]];
@@ -35,10 +36,10 @@ export async function fetch(
 ): Promise<string> {
   let rows: unknown[];
   if (sql instanceof Pipelined) {
-    rows = await sql.send(setup, text, values);
+    rows = await sql.send(setup, onPrimary(text), values);
   } else {
-    for (const statement of setup) await sql.query(statement, []);
-    rows = (await sql.query(text, values))?.rows;
+    for (const statement of setup) await sql.query(onPrimary(statement), []);
+    rows = (await sql.query(onPrimary(text), values))?.rows;
     // Other libraries have a method of this name too.
     if (rows == null) throw new TypeError(`expected ${ACCEPTED}, got ${sql.constructor?.name}`);
   }

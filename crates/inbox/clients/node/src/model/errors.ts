@@ -83,8 +83,10 @@ export function unexpected(expected: string, value: unknown): TypeError {
 /** The SQLSTATE of a driver's error, which an ORM may have wrapped. Empty if there is none. */
 export function sqlstate(error: unknown, depth = 0): string {
   if (!error || typeof error !== 'object' || depth > 5) return '';
-  const { code, originalCode, severity, meta, driverAdapterError, cause } = error as Record<string, unknown>;
+  const { code, originalCode, meta, driverAdapterError, cause } = error as Record<string, unknown>;
   if (code === 'P2034') return '40001'; // Prisma's code for a serialization failure or a deadlock.
+  // With postgres.js, an error from a pooler has only the localized severity.
+  const severity = Object(error).severity ?? Object(error).severity_local;
   // Node.js and Prisma use `code` for their own errors too. Prisma 6 has the SQLSTATE in `meta.code`.
   const own = originalCode ?? (severity ? code : (meta as { code?: unknown } | undefined)?.code);
   // The errors of Prisma 8 have a severity too, but a longer code.

@@ -1,9 +1,10 @@
 /** The library's short transactions, and the proof of each commit that leads to an acknowledgement. */
 
+import { escapeLiteral } from 'pg';
 import { Fallbacks } from '../database/fallbacks';
 import { meaningOf, QUESTION, RolledBackError, UnknownOutcomeError } from '../database/proof';
 import type { Connection, Source } from '../database/source';
-import { nestedAdapters, plainQueries, type Statement } from '../database/sql';
+import { nestedAdapters, ownAdapters, type Statement } from '../database/sql';
 import { describe, sqlstate } from '../model/errors';
 import type { Log } from '../telemetry/log';
 import type { HasHealth } from '../telemetry/status';
@@ -94,15 +95,12 @@ export class Calls<T> {
 
   /** Sends no setup, which could fail in the transaction of a test. The question takes no lock. */
   private async askAbout(ticket: string, used?: Connection): Promise<string> {
-    const question: Statement = [QUESTION, [ticket]];
-    const orm = plainQueries.get(this.source);
-    if (orm) {
-      // The ORM's pg pool is the better way, because the watchdog can close a connection that it has from there.
-      const plain: Source<unknown> = used?.plain ?? ((work) => work(undefined, orm));
-      const answer = await this.watchdog.fetch(plain, question);
-      // A pooler or the ORM can send a query outside a transaction to a standby.
+    if (used?.plain && ownAdapters.has(this.source)) {
+      // Without values, pg sends one message of the simple protocol, which a pooler cannot split between servers.
+      const answer = await this.watchdog.fetch(used.plain, [QUESTION.replace('$1', escapeLiteral(ticket))]);
+      // Load balancers other than Pgpool-II keep only transactions on the primary.
       if (meaningOf(answer) !== 'unknown') return answer;
     }
-    return this.watchdog.fetch(this.source, question);
+    return this.watchdog.fetch(this.source, [QUESTION, [ticket]]);
   }
 }

@@ -185,7 +185,7 @@ export class Watch implements Borrower {
    */
   private probeIfInDoubt(): void {
     if (this.waitedMs <= this.deadlineMs && this.wait.seen.at(-1) !== 'gone') return;
-    const send = async () => this.sql?.query('select 1', []);
+    const send = () => fetch(this.sql as Queryable, ['select 1']);
     const answered = () => {
       this.probing = undefined;
       this.restartWait();

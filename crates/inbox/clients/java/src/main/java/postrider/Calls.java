@@ -93,7 +93,7 @@ final class Calls {
 
     /** Runs a transaction's first query, in one round trip with statements that begin with those of {@link #setup}. */
     private static String[] start(Connection database, Watch watch, String setup, Query query) throws SQLException {
-        var row = query.after(setup, watch.number).fetch(database);
+        var row = query.after(setup, watch.number).fetchFromPrimary(database);
         watch.answered();
         watch.begin(Phase.LIBRARY);
         return row;

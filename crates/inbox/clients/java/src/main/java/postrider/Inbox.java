@@ -38,7 +38,8 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         if (database.getAutoCommit()) {
             throw new IllegalStateException("a claim must commit with the handler's work: turn auto-commit off");
         }
-        return Verdict.parse(Claim.of(this, message, false).query().fetch(database)[0]) == Verdict.PROCESS;
+        var row = Claim.of(this, message, false).query().fetchFromPrimary(database);
+        return Verdict.parse(row[0]) == Verdict.PROCESS;
     }
 
     /**
@@ -52,7 +53,7 @@ public record Inbox(String consumer, String source, boolean checkSequence, boole
         }
         var row = new Query("select verdict, coalesce(fence, 0)"
                 + " from postrider.inbox_begin(?, ?, source => ?, content_sha256 => ?, lease => ?)",
-                consumer, message.validId(), source, message.hash(), lease).fetch(database);
+                consumer, message.validId(), source, message.hash(), lease).fetchFromPrimary(database);
         return new Lease(Verdict.parse(row[0]), Long.parseLong(row[1]), consumer, source, message.id());
     }
 }

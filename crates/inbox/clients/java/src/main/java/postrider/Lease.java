@@ -26,6 +26,6 @@ public record Lease(Verdict verdict, long fence, String consumer, String source,
 
     private void update(Connection database, String function, Object value) throws SQLException {
         var sql = "select postrider." + function + "(?, ?, ?, ?, source => ?)";
-        new Query(sql, consumer, messageId, fence, value, source).fetch(database);
+        new Query(sql, consumer, messageId, fence, value, source).fetchFromPrimary(database);
     }
 }

@@ -107,13 +107,13 @@ public final class Outbox {
             boolean isZoned = name.endsWith("_at") && value instanceof ZonedDateTime;
             parameters.add(isZoned ? ((ZonedDateTime) value).toInstant() : value);
         });
-        return UUID.fromString(new Query(sql + ")", parameters.toArray()).fetch(database)[0]);
+        return UUID.fromString(new Query(sql + ")", parameters.toArray()).fetchFromPrimary(database)[0]);
     }
 
     /** Cancels a scheduled event in the caller's transaction. An unknown or delivered event is ignored. */
     public static void cancel(Connection database, Object eventId) throws SQLException {
         checkTransaction("cancel", database);
-        new Query("select postrider.cancel(?::text)", eventId).fetch(database);
+        new Query("select postrider.cancel(?::text)", eventId).fetchFromPrimary(database);
     }
 
     /** Cancels the pending event of a timer, if there is one, in the caller's transaction. */
@@ -122,7 +122,7 @@ public final class Outbox {
         checkTransaction("cancelTimer", database);
         EventChecks.checkAggregateId(aggregateId);
         new Query("select postrider.cancel(?::text, ?::text, ?::text)", aggregateType, aggregateId, name)
-                .fetch(database);
+                .fetchFromPrimary(database);
     }
 
     private static void checkTransaction(String function, Connection database) throws SQLException {

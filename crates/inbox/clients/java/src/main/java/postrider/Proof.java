@@ -95,22 +95,24 @@ final class Proof {
     }
 
     String ask(Connection database) throws SQLException {
-        return new Query(QUESTION, ticket).fetch(database)[0];
+        return new Query(QUESTION, ticket).fetchFromPrimary(database)[0];
     }
 
-    /** Asks in one round trip, on a connection on which an adapter has just committed, or on an idle one. */
+    /**
+     * Asks without the adapter, on a connection on which that has just committed, or on an idle one. The transaction
+     * keeps a pooler from changing the server in the middle of the question.
+     */
     String askQuickly(Connection database) throws SQLException {
         if (isInTransaction(database)) {
-            return ask(database); // Turning auto-commit on would commit the transaction of a test.
+            return ask(database); // This is the transaction of a test, which must stay open.
         }
         boolean autoCommit = database.getAutoCommit();
-        database.setAutoCommit(true);
+        database.setAutoCommit(false);
         try {
-            var answer = ask(database);
-            // A pooler can send a query outside a transaction to a standby.
-            return "unknown".equals(answer) ? askInTransaction(database) : answer;
+            return ask(database);
         } finally {
             if (!database.isClosed()) {
+                database.commit();
                 database.setAutoCommit(autoCommit);
             }
         }
@@ -123,15 +125,6 @@ final class Proof {
             case "committed", "nested" -> ticket = null;
             case "aborted" -> throw new RolledBack();
             default -> throw new UnknownOutcome("its status is " + status);
-        }
-    }
-
-    private String askInTransaction(Connection database) throws SQLException {
-        database.setAutoCommit(false);
-        try {
-            return ask(database);
-        } finally {
-            database.rollback();
         }
     }
 

@@ -5,11 +5,23 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Types;
 import java.util.Objects;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import org.postgresql.PGStatement;
 
 /** An SQL statement that returns one row, with its parameters. */
 record Query(String sql, Object... parameters) {
+    /** The driver splits a text at its semicolons, and sends each statement as a message of its own. */
+    private static final Pattern START_OF_QUERY = Pattern.compile("(^|;) *(?=select|with)");
+
+    /**
+     * Marks each query, which Pgpool-II could otherwise send to a standby even inside a transaction. The libraries of
+     * all languages mark the same statements. The cases are in crates/inbox/tests/commits.json.
+     */
+    static String onPrimary(String statements) {
+        return START_OF_QUERY.matcher(statements).replaceAll("$1/*NO LOAD BALANCE*/ ");
+    }
+
     /** Prepends statements with one parameter. They are sent in the same round trip, and their results are ignored. */
     Query after(String statements, Object parameter) {
         var all = new Object[parameters.length + 1];
@@ -21,6 +33,11 @@ record Query(String sql, Object... parameters) {
     /** The same query, which waits only briefly for a lock, because a handler in another process may hold that. */
     Query withLockTimeout() {
         return new Query("set local lock_timeout = '3s'; " + sql, parameters);
+    }
+
+    /** Like {@link #fetch}, for a query that a load balancer must not send to a standby. */
+    String[] fetchFromPrimary(Connection database) throws SQLException {
+        return new Query(onPrimary(sql), parameters).fetch(database);
     }
 
     /** Returns the columns as text. */
@@ -53,7 +70,7 @@ record Query(String sql, Object... parameters) {
     /** Runs statements that have no parameters, in one round trip. */
     static void execute(Connection database, String sql) throws SQLException {
         try (var statement = database.createStatement()) {
-            statement.execute(sql);
+            statement.execute(onPrimary(sql));
         }
     }
 

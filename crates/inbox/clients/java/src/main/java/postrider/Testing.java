@@ -66,7 +66,8 @@ public final class Testing {
     /** Returns the events in the outbox, in the order in which they were written. */
     public static List<Event> emitted(Connection database) throws SQLException {
         var events = new ArrayList<Event>();
-        try (var statement = database.createStatement(); var rows = statement.executeQuery(EMITTED)) {
+        try (var statement = database.createStatement();
+                var rows = statement.executeQuery(Query.onPrimary(EMITTED))) {
             while (rows.next()) {
                 var due = rows.getObject("due_us", Long.class);
                 events.add(new Event(rows.getObject("id", UUID.class), rows.getString("aggregate_type"),

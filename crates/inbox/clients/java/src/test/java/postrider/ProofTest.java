@@ -19,6 +19,14 @@ class ProofTest {
     }
 
     @Test
+    void routing() {
+        for (var row : Subject.cases("routing")) {
+            assertEquals(row.get("sent"), Query.onPrimary((String) row.get("statement")));
+            assertEquals("begin;" + row.get("sent"), Query.onPrimary("begin;" + row.get("statement")));
+        }
+    }
+
+    @Test
     void answers() throws SQLException {
         for (var row : Subject.cases("answers")) {
             var proof = new Proof();

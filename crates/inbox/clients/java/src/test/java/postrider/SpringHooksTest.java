@@ -114,19 +114,14 @@ class SpringHooksTest {
 
     @ParameterizedTest
     @FieldSource("KINDS")
-    void theQuestionNeedsATransactionOnlyAfterAStandbyHasAnswered(Kind kind) throws Exception {
+    void theQuestionRunsInATransactionBeforeTheHooks(Kind kind) throws Exception {
         try (var subject = new Subject(kind)) {
             Handler listen = (message, database) -> addTwoListeners();
             assertEquals("committed", subject.fateAfter(listen));
-            assertEquals(List.of(false), subject.questions);
+            assertEquals(List.of(true), subject.questions);
             expect(2, "afterCommit", "committed");
 
             subject.insteadOfQuestion.add("select 'unknown'");
-            assertEquals("committed", subject.fateAfter(listen));
-            assertEquals(List.of(false, false, true), subject.questions);
-            expect(2, "afterCommit", "committed");
-
-            subject.insteadOfQuestion.addAll(Collections.nCopies(2, "select 'unknown'"));
             assertEquals("committed", subject.fateAfter(listen));
             expect(2, "unknown");
         }
