@@ -25,6 +25,11 @@ pub struct Pgpool {
 impl Pgpool {
     /// Starts the program of Debian's package.
     pub async fn start(primary: &Postgres, standby: &Postgres) -> Result<Self> {
+        Self::with_settings(primary, standby, "").await
+    }
+
+    /// Like [`Self::start`], with further lines for `pgpool.conf`.
+    pub async fn with_settings(primary: &Postgres, standby: &Postgres, further: &str) -> Result<Self> {
         Tool::PGPOOL.require()?;
         let work_dir = WorkDir::create("pgpool", Account::find("postgres")?)?;
         let (port, folder) = (Port::free()?, work_dir.folder().display().to_string());
@@ -40,7 +45,7 @@ impl Pgpool {
             "backend_clustering_mode = 'streaming_replication'\nload_balance_mode = on\nlisten_addresses = '127.0.0.1'\n\
              port = {}\nsocket_dir = '{folder}'\nunix_socket_directories = '{folder}'\npcp_listen_addresses = ''\n\
              pcp_socket_dir = '{folder}'\npid_file_name = '{folder}/pgpool.pid'\nlogdir = '{folder}'\npool_passwd = ''\n\
-             sr_check_period = 0\nhealth_check_period = 0\nnum_init_children = 16\n{}{}",
+             sr_check_period = 0\nhealth_check_period = 0\nnum_init_children = 16\n{}{}{further}\n",
             port.number(),
             backend(0, primary, "ALWAYS_PRIMARY|DISALLOW_TO_FAILOVER"),
             backend(1, standby, "DISALLOW_TO_FAILOVER")

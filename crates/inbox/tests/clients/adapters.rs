@@ -38,8 +38,16 @@ impl Adapter {
         Self { name: "jpa", language: Language::Java, example: (MORE, "JPA") },
     ];
 
+    /// This adapter is not in [`Self::ALL`], because it borrows from the same kind of pool as Prisma 7.
+    pub(crate) const PRISMA_8: Self =
+        Self { name: "prisma8", language: Language::TypeScript, example: (MANUAL, "Prisma 8") };
+
+    fn known() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([Self::PRISMA_8])
+    }
+
     pub(crate) fn parse(name: &str) -> Result<Self> {
-        let found = Self::ALL.into_iter().find(|adapter| adapter.name == name);
+        let found = Self::known().find(|adapter| adapter.name == name);
         found.with_context(|| format!("unknown adapter {name:?}: choose from {:?}", Self::ALL))
     }
 
@@ -56,8 +64,8 @@ impl Adapter {
 
     /// Builds the driver, and returns its command.
     pub(crate) async fn driver(self) -> Result<Command> {
-        static BUILT: [OnceCell<Project>; Adapter::ALL.len()] =
-            [const { OnceCell::const_new() }; Adapter::ALL.len()];
+        static BUILT: [OnceCell<Project>; Adapter::ALL.len() + 1] =
+            [const { OnceCell::const_new() }; Adapter::ALL.len() + 1];
         let page = match self.language {
             Language::Python => "clients/python/tests/adapters.md",
             Language::TypeScript => "clients/node/tests/adapters.md",
@@ -69,7 +77,7 @@ impl Adapter {
             let driver = Example::read(page, self.name)?;
             self.project().await?.extend(self.language, driver).await
         };
-        let index = Self::ALL.iter().position(|adapter| *adapter == self).context("find the adapter")?;
+        let index = Self::known().position(|adapter| adapter == self).context("find the adapter")?;
         let project = BUILT[index].get_or_try_init(build).await?;
         Ok(project.program(&project.example.run))
     }

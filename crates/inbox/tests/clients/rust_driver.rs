@@ -242,7 +242,7 @@ impl HandleSqlx for Handler {
         let [id, kind, tenant, correlation] = texts(&event.properties);
         let call =
             sqlx::query(CALL_HANDLE).bind(id).bind(kind).bind(tenant).bind(&event.body).bind(correlation);
-        call.execute(&mut **transaction).await?;
+        call.persistent(false).execute(&mut **transaction).await?;
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-// The consumer that the traffic scenario runs for an adapter. Its argument is `prisma` or `drizzle`.
+// The consumer that the traffic scenario runs for an adapter. Its argument is the name of the adapter.
+// tests/clients/conformance/poolers.rs describes the variable POOLED_DRIVER.
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import { consume, Status, withDrizzle, withPrisma } from 'postrider';
@@ -34,20 +35,49 @@ async function prisma() {
 }
 
 /** @returns {Promise<Orm>} */
+async function prisma8() {
+  const { default: postgres } = await import('@prisma/orm-postgres/runtime');
+  const { contract } = await import('./contract.mjs');
+  const pool = new (await import('pg')).Pool(connection);
+  return {
+    database: withPrisma(postgres({ contract, pg: pool })),
+    // Prisma 8 cannot bind a null without knowing its type.
+    execute:
+      (tx) =>
+      (text, ...values) =>
+        tx.execute(
+          tx.raw
+            .sql(text, ...values.map((value) => value ?? ''))
+            .affectedCount()
+            .build(),
+        ),
+    request: async () => (await pool.query('select serve_request(0.1) as id')).rows,
+  };
+}
+
+/** @returns {Promise<Orm>} */
 async function drizzle() {
   const { sql } = await import('drizzle-orm');
-  const db = (await import('drizzle-orm/node-postgres')).drizzle({ connection });
+  const isPostgresJs = env.POOLED_DRIVER === 'postgres-js';
+  const orm = await import(isPostgresJs ? 'drizzle-orm/postgres-js' : 'drizzle-orm/node-postgres');
+  const db = orm.drizzle({
+    connection: isPostgresJs ? { url: env.DATABASE_URL, max: connection.max, prepare: false } : connection,
+  });
   return {
     database: withDrizzle(db),
     execute:
       (tx) =>
       (...template) =>
         tx.execute(sql(...template)),
-    request: async () => (await db.$client.query('select serve_request(0.1) as id')).rows,
+    request: () =>
+      db.execute('select serve_request(0.1) as id').then(
+        (result) => result.rows ?? result,
+        (error) => Promise.reject(error.cause ?? error),
+      ),
   };
 }
 
-const { database, execute, request } = await (process.argv[2] === 'prisma' ? prisma() : drizzle());
+const { database, execute, request } = await { prisma, prisma8, drizzle }[process.argv[2]]();
 
 /** @type {import('postrider').Handler<unknown>} */
 async function handle({ id, type, headers, body, correlationId }, tx) {

@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 from os import environ
 from typing import Any
+from uuid import uuid4
 
 import postrider
 from postrider import Message, aio
@@ -33,11 +34,23 @@ OPTIONS: dict[str, Any] = {
     "retry_for": timedelta(milliseconds=RETRY_FOR_MS) if RETRY_FOR_MS else None,
     "partitions": int(environ.get("PARTITIONS", 0)) or None,
     "status": STATUS,
+    "on_outcome": lambda message, outcome, _: report(message, f"outcome {message.id} {outcome}"),
 }
 HANDLE = "select handle(:id, :type, :tenant, :body, :correlation_id)"
 #: The neighbour that shares the pool sends this statement. tests/clients/neighbour.rs describes it.
 REQUEST = "select serve_request(0.1)"
 POOL_SIZE = 2 * WORKERS + 2
+#: tests/clients/conformance/poolers.rs describes this variable.
+DRIVER = environ.get("POOLED_DRIVER", "")
+#: What each driver needs behind a pooler that keeps no prepared statements.
+CONNECT_ARGS: dict[str, Any] = {
+    "psycopg": {"prepare_threshold": None},
+    "asyncpg": {
+        "statement_cache_size": 0,
+        "prepared_statement_cache_size": 0,
+        "prepared_statement_name_func": lambda: str(uuid4()),
+    },
+}
 
 
 def arguments(message: Message) -> dict[str, Any]:
@@ -48,6 +61,18 @@ def arguments(message: Message) -> dict[str, Any]:
         "body": message.body,
         "correlation_id": message.correlation_id,
     }
+
+
+def report(message: Message, line: str) -> None:
+    if message.type != "placed":
+        os.write(1, f"{line}\n".encode())
+
+
+def handle_in_session(message: Message, session: Any) -> None:
+    from sqlalchemy import event, text
+
+    event.listen(session, "after_commit", lambda _: report(message, f"hook {message.id}"))
+    session.execute(text(HANDLE), arguments(message))
 
 
 def print_status() -> None:
@@ -76,10 +101,12 @@ def with_django() -> None:
     from postrider.django import Database
 
     def handle(message: Message, connection: Any) -> None:
+        connection.on_commit(lambda: report(message, f"hook {message.id}"))
         with connection.cursor() as cursor:
             cursor.execute("select handle(%s, %s, %s, %s, %s)", list(arguments(message).values()))
 
     options = conninfo_to_dict(environ["DATABASE_URL"], connect_timeout=10)
+    options["server_side_binding"] = DRIVER == "server_side_binding"
     default = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
     settings.configure(DATABASES={"default": default})
     consume(Database(), handle)
@@ -100,10 +127,12 @@ def with_sqlalchemy() -> None:
                 print_request(f"failed {error}")
             time.sleep(0.1)
 
-    url = make_url(environ["DATABASE_URL"]).set(drivername="postgresql+psycopg")
-    engine = create_engine(url, pool_size=POOL_SIZE, connect_args={"connect_timeout": 10})
+    url = make_url(environ["DATABASE_URL"]).set(drivername=f"postgresql+{DRIVER or 'psycopg'}")
+    engine = create_engine(
+        url, pool_size=POOL_SIZE, connect_args={"connect_timeout": 10} | CONNECT_ARGS.get(DRIVER, {})
+    )
     threading.Thread(target=serve_requests, daemon=True).start()
-    consume(Database(engine), lambda message, session: session.execute(text(HANDLE), arguments(message)))
+    consume(Database(engine), handle_in_session)
 
 
 async def with_sqlalchemy_asyncio() -> None:
@@ -113,7 +142,7 @@ async def with_sqlalchemy_asyncio() -> None:
     from postrider.aio.sqlalchemy import Database
 
     async def handle(message: Message, session: Any) -> None:
-        await session.execute(text(HANDLE), arguments(message))
+        await session.run_sync(lambda blocking: handle_in_session(message, blocking))
 
     async def serve_requests() -> None:
         while True:
@@ -125,8 +154,8 @@ async def with_sqlalchemy_asyncio() -> None:
                 print_request(f"failed {error}")
             await asyncio.sleep(0.1)
 
-    url = make_url(environ["DATABASE_URL"]).set(drivername="postgresql+asyncpg")
-    engine = create_async_engine(url, pool_size=POOL_SIZE)
+    url = make_url(environ["DATABASE_URL"]).set(drivername=f"postgresql+{DRIVER or 'asyncpg'}")
+    engine = create_async_engine(url, pool_size=POOL_SIZE, connect_args=CONNECT_ARGS.get(DRIVER, {}))
     neighbour = asyncio.create_task(serve_requests())
     task = asyncio.create_task(aio.consume(INBOX, handle, database=Database(engine), **OPTIONS))
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

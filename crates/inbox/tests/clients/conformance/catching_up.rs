@@ -72,7 +72,7 @@ async fn every_adapter_catches_up_after_every_fault() -> Result<()> {
     check_every_fault(names.split(',').map(driver_of_adapter).collect::<Result<_>>()?).await
 }
 
-fn driver_of_adapter(name: &str) -> Result<(Loop, Variant)> {
+pub(super) fn driver_of_adapter(name: &str) -> Result<(Loop, Variant)> {
     if name == "sqlx" {
         return Ok((Loop::Rust, Variant::Sqlx));
     }

@@ -11,6 +11,7 @@ mod healthy;
 pub(crate) mod orms;
 mod outages;
 mod partitions;
+mod poolers;
 mod private_ca;
 mod released;
 mod replicas;

@@ -38,18 +38,18 @@ macro_rules! orms {
 
 // The number is that of the requests for one message. The ORM itself needs BEGIN, COMMIT and the handler's
 // statements, of which there are three for SQLAlchemy and JPA, and otherwise two. The inbox adds three requests.
-// GORM needs two more, because its adapter belongs to the application, and the commit is proven in a transaction.
+// Proving the commit in a transaction adds two more. Django and pg need none, because they ask in one simple query.
 // SQLAlchemy adds two for each savepoint of its session, and the blocking example commits its session once more.
 orms! {
     django: 7;
-    sqlalchemy: 12;
-    sqlalchemy_asyncio: 9;
+    sqlalchemy: 14;
+    sqlalchemy_asyncio: 11;
     prisma: 7;
     drizzle: 7;
     gorm: 9;
-    spring: 7;
-    database_sql: 7;
-    jpa: 8;
+    spring: 9;
+    database_sql: 9;
+    jpa: 10;
 }
 
 async fn check(name: &str, requests: usize) -> Result<()> {
@@ -97,8 +97,7 @@ async fn django_loses_nothing_to_the_cursors_of_failed_handlers() -> Result<()> 
 /// The scenarios with traffic use Prisma 7, which borrows from the same kind of pool.
 #[tokio::test]
 pub(crate) async fn prisma8() -> Result<()> {
-    let example = Example::read("../../docs/inbox-orms.md", "Prisma 8")?;
-    let project = Project::build(Language::TypeScript, "prisma8", example).await?.with_tables()?;
+    let project = Adapter::PRISMA_8.project().await?.with_tables()?;
     // Prisma 8 also sends its session settings whenever it borrows from the application's pool.
     check_example(&project, 8).await?;
     check_typescript_adapter(&project, "prisma8").await

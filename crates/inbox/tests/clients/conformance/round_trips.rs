@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use testenv::{Direction, Link};
 
 use crate::env::{TestEnv, message};
@@ -12,8 +12,10 @@ use crate::modes::Mode;
 
 /// Counts the requests to PostgreSQL for one message, including those of its handler.
 ///
-/// The result is the lowest of several counts, because a first use prepares statements, a slow attempt adds a
-/// heartbeat, and a loop with `retry_for` polls for retries. The counting ends early once it has reached `expected`.
+/// A single count can be too high, because a first use prepares statements, a slow attempt adds a heartbeat, and a loop
+/// with `retry_for` polls for retries. It can be too low, because the requests after a commit may be counted for the next
+/// message. The result is therefore the lowest count that three consecutive messages have had. The counting ends early
+/// once that has reached `expected`.
 pub(super) async fn count(env: &TestEnv, database: &Link, expected: usize) -> Result<usize> {
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&requests);
@@ -23,17 +25,23 @@ pub(super) async fn count(env: &TestEnv, database: &Link, expected: usize) -> Re
         false
     });
     let mut lowest = usize::MAX;
-    for number in 0..40 {
+    let mut counts = Vec::new();
+    for number in 0..100 {
         env.send([message(&format!("counted-{number}"))]).await?;
         env.wait_until(&format!(
             "select count(*) = 1 from postrider.inbox where message_id = 'counted-{number}'"
         ))
         .await?;
-        lowest = lowest.min(requests.swap(0, Relaxed));
-        if number >= 3 && lowest <= expected {
+        let latest = requests.swap(0, Relaxed);
+        counts.push(latest);
+        if counts.ends_with(&[latest; 3]) {
+            lowest = lowest.min(latest);
+        }
+        if lowest <= expected {
             break;
         }
     }
+    ensure!(lowest < usize::MAX, "the number of requests keeps changing: {counts:?}");
     Ok(lowest)
 }
 

@@ -10,8 +10,6 @@ import (
 	"os/signal"
 	"syscall"
 
-	_ "github.com/jackc/pgx/v5/stdlib"
-
 	"postrider/inbox"
 )
 
@@ -24,7 +22,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	options := startOptions()
-	pool := must(sql.Open("pgx", options.DatabaseURL))
+	pool := openPool(options.DatabaseURL)
 	database := inbox.SQL(pool)
 	sharePool(pool, options.Workers)
 	check(inbox.ConsumeIn(ctx, reportWorker, database, handle, options))

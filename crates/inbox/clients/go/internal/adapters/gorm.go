@@ -23,7 +23,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()
 	options := startOptions()
-	db := must(gorm.Open(postgres.Open(options.DatabaseURL)))
+	db := must(gorm.Open(postgres.New(postgres.Config{Conn: openPool(options.DatabaseURL)})))
 	database := func(ctx context.Context, work func(*gorm.DB, inbox.SQLTx) error) error {
 		return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return work(tx, tx.Statement.ConnPool) })
 	}

@@ -16,12 +16,24 @@ func sharePool(pool *sql.DB, workers int) {
 	pool.SetMaxIdleConns(size)
 	go func() {
 		for ; ; time.Sleep(100 * time.Millisecond) {
-			var id int
-			if err := pool.QueryRow("select serve_request(0.1)").Scan(&id); err != nil {
+			if id, err := serveRequest(pool); err != nil {
 				fmt.Printf("request failed %q\n", err)
 			} else {
 				fmt.Println("request stored", id)
 			}
 		}
 	}()
+}
+
+// serveRequest uses a transaction, which some drivers need behind a pooler.
+func serveRequest(pool *sql.DB) (id int, err error) {
+	tx, err := pool.Begin()
+	if err != nil {
+		return 0, err
+	}
+	defer func() { _ = tx.Rollback() }()
+	if err := tx.QueryRow("select serve_request(0.1)").Scan(&id); err != nil {
+		return 0, err
+	}
+	return id, tx.Commit()
 }

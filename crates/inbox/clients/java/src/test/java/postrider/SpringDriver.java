@@ -6,8 +6,11 @@ import java.sql.SQLException;
 import java.util.concurrent.locks.LockSupport;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /** The driver of the conformance suite for {@link SpringTransactions} on a HikariCP pool. */
 public final class SpringDriver {
@@ -22,7 +25,13 @@ public final class SpringDriver {
         pool.setUsername(login[0]);
         pool.setPassword(login[1]);
         pool.setMaximumPoolSize(2 * Integer.parseInt(System.getenv("WORKERS")) + 2);
-        return pool;
+        // tests/clients/conformance/poolers.rs describes this variable.
+        var driver = System.getenv("POOLED_DRIVER");
+        if (driver != null) {
+            pool.addDataSourceProperty("prepareThreshold", "0");
+            pool.addDataSourceProperty("preferQueryMode", driver.equals("simple") ? "simple" : "extended");
+        }
+        return "lazy".equals(driver) ? new LazyConnectionDataSourceProxy(pool) : pool;
     }
 
     static Object[] parameters(Message message) {
@@ -49,7 +58,21 @@ public final class SpringDriver {
         var neighbour = new Thread(() -> serveRequests(pool));
         neighbour.setDaemon(true);
         neighbour.start();
-        Driver.run(new Processor(Driver.INBOX, new SpringTransactions(manager, pool)), handler);
+        Driver.run(new Processor(Driver.INBOX, new SpringTransactions(manager, pool)), (message, database) -> {
+            if (!"placed".equals(message.type())) {
+                printAfterCommit("hook " + message.id());
+            }
+            handler.handle(message, database);
+        });
+    }
+
+    private static void printAfterCommit(String line) {
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+            @Override
+            public void afterCommit() {
+                System.out.println(line);
+            }
+        });
     }
 
     public static void main(String[] arguments) {
