@@ -46,8 +46,6 @@ pub(crate) struct Channels {
     without_channel: usize,
     /// When lanes started waiting for a channel, or when a channel last opened.
     opening_since: Duration,
-    /// Where the last request for a channel ends; see [`Frames::end`].
-    opens_until: u64,
     /// The number of bytes that the socket has accepted.
     written: u64,
     /// When a channel was last replaced because its whole window was nacked.
@@ -72,7 +70,8 @@ struct Channel {
 
 #[derive(Debug)]
 enum State {
-    Opening,
+    /// The request for the channel ends at this offset; see [`Frames::end`].
+    Opening(u64),
     Free,
     InFlight(Pipeline),
     Closing,
@@ -188,7 +187,9 @@ impl Channels {
         for pipeline in self.by_number.values_mut().filter_map(Channel::pipeline) {
             pipeline.on_write(now, offset);
         }
-        if offset < self.opens_until {
+        // The timeout for opening a channel is that of the oldest request.
+        let oldest_end = self.by_number.values().filter_map(Channel::request_end).min();
+        if oldest_end.is_some_and(|end| offset < end) {
             self.opening_since = now;
         }
     }
@@ -197,7 +198,7 @@ impl Channels {
     pub(crate) fn on_frame(&mut self, now: Duration, number: u16, frame: ServerFrame<'_>, out: &mut Frames) {
         let Some(channel) = self.by_number.get_mut(&number) else { return };
         match frame {
-            ServerFrame::ConfirmSelectOk if matches!(channel.state, State::Opening) => {
+            ServerFrame::ConfirmSelectOk if matches!(channel.state, State::Opening(_)) => {
                 channel.state = State::Free;
                 self.free.push(number);
                 self.opening_since = now;
@@ -232,7 +233,7 @@ impl Channels {
                         self.results.extend(pipeline.results(&WindowEnd::ChannelClosed { code, text }));
                         !pipeline.detached
                     }
-                    State::Opening | State::Free | State::Closing => true,
+                    State::Opening(_) | State::Free | State::Closing => true,
                 };
                 if is_lane {
                     self.channel_lost(now);
@@ -325,8 +326,7 @@ impl Channels {
             self.without_channel -= 1;
             out.open_channel(number);
             out.select_confirms(number);
-            self.opens_until = out.end();
-            let channel = Channel { state: State::Opening, next_tag: 1, returning: None };
+            let channel = Channel { state: State::Opening(out.end()), next_tag: 1, returning: None };
             self.by_number.insert(number, channel);
         }
     }
@@ -358,7 +358,7 @@ impl Channels {
     }
 
     fn opening(&self) -> usize {
-        self.by_number.values().filter(|channel| matches!(channel.state, State::Opening)).count()
+        self.by_number.values().filter(|channel| matches!(channel.state, State::Opening(_))).count()
     }
 
     fn closing(&self) -> usize {
@@ -382,10 +382,18 @@ impl Channels {
 }
 
 impl Channel {
+    /// Where the request for this channel ends, unless the broker has answered it.
+    fn request_end(&self) -> Option<u64> {
+        match self.state {
+            State::Opening(end) => Some(end),
+            State::Free | State::InFlight(_) | State::Closing => None,
+        }
+    }
+
     fn pipeline(&mut self) -> Option<&mut Pipeline> {
         match &mut self.state {
             State::InFlight(pipeline) => Some(pipeline),
-            State::Opening | State::Free | State::Closing => None,
+            State::Opening(_) | State::Free | State::Closing => None,
         }
     }
 }

@@ -116,6 +116,24 @@ fn timeouts_begin_when_a_slow_upload_has_ended() {
 }
 
 #[test]
+fn later_requests_do_not_extend_the_wait_for_a_mute_broker() {
+    for extra_lanes in [0, 24] {
+        let Fixture(mut channels, mut out) = Fixture::new(100, extra_lanes);
+        let gave_up_at = (0..60).find(|&second| {
+            let now = Duration::from_secs(second);
+            channels.publish(window(second, second, 1), None);
+            channels.write(now, &mut out);
+            let outage = channels.check_timeouts(now, &mut out);
+            out.heartbeat();
+            channels.on_write(now, out.end());
+            outage.is_some()
+        });
+        // The first window stalls after 1 s. The request for its lane's next channel then has 5 s.
+        assert_eq!(gave_up_at, Some(7), "with {extra_lanes} extra lanes");
+    }
+}
+
+#[test]
 fn an_upload_that_stops_times_out() {
     let mut fixture = Fixture::new(100, 0);
     fixture.publish(1, None);
