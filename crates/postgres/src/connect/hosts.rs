@@ -3,8 +3,10 @@
 //! A former primary that comes back unfenced still accepts writes. Every promotion starts a higher timeline, so the
 //! primary on the highest timeline is the real one.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -22,6 +24,9 @@ const SLOW_HOST_GRACE: Duration = Duration::from_millis(300);
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before reconnecting to a watched host.
 const WATCH_RECONNECT: Duration = Duration::from_secs(2);
+/// The pause between the logins that show where a session's own address leads. Two of them fit in 30 s. They rarely
+/// coincide with the relay's other periodic logins, which may need the last free connection.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(13);
 
 impl Admin {
     /// Connects to all hosts concurrently and keeps the primary with the highest timeline. The order of the hosts
@@ -29,10 +34,15 @@ impl Admin {
     ///
     /// A timeline below one that `server` or a clone of it has already seen is refused.
     pub async fn connect(server: &Server) -> Result<Admin, Error> {
-        let (mut best, mut problem, mut outages) = (None::<Admin>, None, Vec::new());
+        Ok(Self::connect_timed(server).await?.admin)
+    }
+
+    /// Like [`Self::connect`], but also measures the login.
+    pub(crate) async fn connect_timed(server: &Server) -> Result<Login, Error> {
+        let (mut best, mut problem, mut outages) = (None::<Login>, None, Vec::new());
         for result in probe(server).await {
-            match result.and_then(Admin::unless_superseded) {
-                Ok(admin) => best = best.or(Some(admin)),
+            match result.and_then(|login| Ok(Login { admin: login.admin.unless_superseded()?, ..login })) {
+                Ok(login) => best = best.or(Some(login)),
                 Err(outage @ Error::Outage(_)) => outages.push(outage),
                 Err(other) => problem = problem.or(Some(other)),
             }
@@ -56,9 +66,28 @@ impl Admin {
         server
     }
 
-    /// Watches the other hosts and returns a description once one of them is a primary on a higher timeline. Logs a
-    /// warning about any other second primary.
+    /// Watches this connection's address and the other hosts, and returns a description once one of them leads to a primary
+    /// on a higher timeline. Logs a warning about any other second primary.
     pub fn wait_until_superseded(&self) -> impl Future<Output = String> + use<> {
+        let server = &self.0.server;
+        let host = server.hosts.iter().find(|host| self.is_connected_to(host)).cloned();
+        let moved = self
+            .0
+            .primary
+            .clone()
+            .zip(host)
+            .map(|(ours, host)| Box::pin(watch_address(server.clone(), ours, host)));
+        let promoted = self.wait_until_other_host_promoted();
+        async move {
+            tokio::select! {
+                Some(description) = OptionFuture::from(moved) => description,
+                description = promoted => description,
+            }
+        }
+    }
+
+    /// Like [`Self::wait_until_superseded`], for a caller whose own logins show where this connection's address leads.
+    pub(crate) fn wait_until_other_host_promoted(&self) -> impl Future<Output = String> + use<> {
         let watch = |host: &Host| {
             Some(watch_host(self.0.server.clone(), self.endpoint(), self.0.primary.clone()?, host.clone()))
         };
@@ -146,7 +175,7 @@ async fn watch_host(server: Server, endpoint: String, ours: Primary, host: Host)
         if let Ok(other) = Admin::connect_any_role(&server, &host).await {
             while let Ok(primary) = other.read_primary().await {
                 match primary.filter(|primary| primary.system_identifier == ours.system_identifier) {
-                    Some(theirs) if theirs.timeline > ours.timeline => {
+                    Some(theirs) if theirs.supersedes(&ours) => {
                         server.timelines.record(&theirs);
                         return format!("{host} was promoted to timeline {}", theirs.timeline);
                     }
@@ -164,25 +193,68 @@ async fn watch_host(server: Server, endpoint: String, ours: Primary, host: Host)
     }
 }
 
-/// Tries every host and records the timelines found. The results are in the order of the hosts.
-async fn probe(server: &Server) -> Vec<Result<Admin, Error>> {
-    let mut attempts = FuturesUnordered::new();
-    for (index, host) in server.hosts.iter().enumerate() {
-        attempts.push(async move { (index, Admin::connect_host(server, host).await) });
-    }
-    let (mut results, mut deadline) = (Vec::new(), None);
+/// Logs in to `host`, the address of `ours`, until it leads to a primary on a higher timeline. An open connection
+/// cannot show that, because it stays with its server when a DNS name or a proxy moves.
+async fn watch_address(server: Server, ours: Primary, host: Host) -> String {
+    let mut has_warned = false;
     loop {
+        sleep(ADDRESS_INTERVAL).await;
+        // A refused login or a standby proves nothing about the session's server.
+        let Ok(admin) = Admin::connect_host(&server, &host).await else { continue };
+        let Some(theirs) = &admin.0.primary else { continue };
+        if theirs.supersedes(&ours) {
+            server.timelines.record(theirs);
+            return format!("{host} now leads to a server that was promoted to timeline {}", theirs.timeline);
+        }
+        // A session behind a pooler can outlast a restart of its server.
+        let is_ours = *theirs == ours || (admin.0.client.pooled && theirs.has_timeline_of(&ours));
+        if !is_ours && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(
+                "{host} has led to another primary, which is not on a higher timeline of this cluster; the relay keeps \
+                 its session, so restart it if it should use that server"
+            );
+        }
+    }
+}
+
+/// A connection to a primary.
+pub(crate) struct Login {
+    pub(crate) admin: Admin,
+    /// The duration of this login alone, without any wait for other hosts or for a promotion.
+    pub(crate) took: Duration,
+}
+
+/// Tries every host and records the timelines found. Returns the latest result of each, in the order of the hosts.
+///
+/// A silent host may be a slow primary, so it gets its whole timeout. Meanwhile the others are asked repeatedly, because
+/// one of them may be promoted.
+async fn probe(server: &Server) -> Vec<Result<Login, Error>> {
+    let attempt = |index: usize, pause: Option<Duration>| async move {
+        if let Some(pause) = pause {
+            sleep(pause).await;
+        }
+        let started = Instant::now();
+        let result =
+            Admin::connect_host(server, &server.hosts[index]).await.and_then(Admin::unless_superseded);
+        (index, result.map(|admin| Login { admin, took: started.elapsed() }))
+    };
+    let mut attempts = FuturesUnordered::new();
+    for index in 0..server.hosts.len() {
+        attempts.push(attempt(index, None));
+    }
+    let (mut results, mut deadline) = (BTreeMap::new(), None);
+    while results.len() < server.hosts.len() {
         let next = match deadline {
             Some(deadline) => timeout_at(deadline, attempts.next()).await.ok().flatten(),
             None => attempts.next().await,
         };
         let Some((index, result)) = next else { break };
-        let result = result.and_then(Admin::unless_superseded);
         if result.is_ok() {
             deadline.get_or_insert_with(|| Instant::now() + SLOW_HOST_GRACE);
+        } else if matches!(result, Err(Error::Outage(_))) {
+            attempts.push(attempt(index, Some(WATCH_INTERVAL)));
         }
-        results.push((index, result));
+        results.insert(index, result);
     }
-    results.sort_by_key(|(index, _)| *index);
-    results.into_iter().map(|(_, result)| result).collect()
+    results.into_values().collect()
 }

@@ -158,9 +158,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
     let SessionFacts { logical, version, encoding, has_acknowledgements, .. } = facts;
-    // Without a slot, the timeline matters only for choosing between hosts.
-    let primary =
-        if logical || server.hosts.len() > 1 { Primary::read(&client).await.map_err(failed)? } else { None };
+    let primary = Primary::at_login(&client, server, logical).await.map_err(failed)?;
     let session = Session {
         server: server.clone(),
         endpoint,

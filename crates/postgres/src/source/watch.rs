@@ -68,10 +68,9 @@ impl Watch {
             return Ok(next);
         }
         self.state().waiting = None;
-        let started = Instant::now();
-        let admin = Admin::connect(server).await?;
-        self.state().login_time = started.elapsed();
-        Ok(Next::Inspect(admin))
+        let login = Admin::connect_timed(server).await?;
+        self.state().login_time = login.took;
+        Ok(Next::Inspect(login.admin))
     }
 
     /// Notes the result of a full attempt. The connection is kept only if the question confirms `wait`.
@@ -140,9 +139,8 @@ impl Watch {
         if self.ask(&admin, slot, &mut wait).await? {
             return Some(if is_due { Next::Inspect(admin) } else { Next::Wait(wait) });
         }
-        // The other relay may have left because of a promotion, which a login finds. Polling on a single host compares no
-        // timelines, and saves that time.
-        (matches!(wait, Wait::Lease { .. }) && !admin.has_other_hosts()).then_some(Next::Inspect(admin))
+        // The other relay may have left because of a promotion, which only a login finds.
+        None
     }
 
     /// Returns whether the wait continues, or `None` after an error or silence.

@@ -21,7 +21,7 @@ pub(super) struct SharedConnection {
 impl SharedConnection {
     pub(super) fn new(admin: &Admin) -> Self {
         let mut promotion = JoinSet::new();
-        promotion.spawn(admin.wait_until_superseded());
+        promotion.spawn(admin.wait_until_other_host_promoted());
         // A session can begin on this connection, and must then know the other hosts.
         let mut server = admin.0.server.clone();
         server.timelines.pinned.clone_from(&admin.0.primary);

@@ -8,10 +8,10 @@ use testenv::consumer::{Delivery, drain};
 use testenv::oracle::{Event, Fault, Slot, Truth, Verdict, judge};
 use testenv::relay::{Program, Relay};
 use testenv::writer::Backlog;
-use testenv::{LIMIT, Postgres, PostgresOptions, Sql, Stop, eventually};
+use testenv::{LIMIT, Postgres, PostgresOptions, Scope, Source, Sql, Stop, eventually};
 use tokio_postgres::types::PgLsn;
 
-use crate::support::TestEnv;
+use crate::support::{BINARY, TestEnv, with_shared_broker};
 
 /// The WAL file in which the slot is created. Test clusters start in the second one, after `pg_resetwal`.
 pub(super) const FIRST_SEGMENT: &str = "pg_wal/000000010000000000000002";
@@ -26,16 +26,31 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts a primary and initialises the outbox.
     pub(super) async fn single(test: &str, options: PostgresOptions) -> Result<Self> {
+        Self::single_for(Source::selected(), test, options).await
+    }
+
+    async fn single_for(source: Source, test: &str, options: PostgresOptions) -> Result<Self> {
         // Autovacuum would commit transactions at unpredictable times.
         let settings = [("autovacuum", "off"), ("hot_standby_feedback", "on"), ("wal_keep_size", "64MB")];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let server = Postgres::start(PostgresOptions { fsync: false, settings, ..options }).await?;
-        Ok(Self { env: TestEnv::on_server(&server, test).await?, nodes: vec![server], primary: 0 })
+        let scope = Scope::create(with_shared_broker(&server).await?, test).await?;
+        let env = TestEnv::connect(testenv::TestEnv::with_source(scope, BINARY, source).await?).await?;
+        Ok(Self { env, nodes: vec![server], primary: 0 })
     }
 
     /// Starts a primary and one standby, which has no copy of the relay's slot yet.
     pub(super) async fn with_standby(test: &str, options: PostgresOptions) -> Result<Self> {
-        let mut cluster = Self::single(test, options).await?;
+        Self::with_standby_for(Source::selected(), test, options).await
+    }
+
+    /// Like [`Self::with_standby`], for a specific source.
+    pub(super) async fn with_standby_for(
+        source: Source,
+        test: &str,
+        options: PostgresOptions,
+    ) -> Result<Self> {
+        let mut cluster = Self::single_for(source, test, options).await?;
         cluster.nodes.push(cluster.nodes[0].base_backup().await?);
         // The backup starts in a later segment than the slot, whose copy will need this one.
         let segment = fs::read(cluster.nodes[0].data_folder().join(FIRST_SEGMENT))?;

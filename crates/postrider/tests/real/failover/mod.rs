@@ -1,5 +1,6 @@
 //! Promotions, upgrades and lost slots, on private PostgreSQL servers.
 
+mod addresses;
 mod auto_recovery;
 mod cluster;
 mod copies;
