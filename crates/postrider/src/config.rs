@@ -104,6 +104,8 @@ pub(crate) struct Message {
     pub(crate) correlation_id: Template,
     pub(crate) priority: Template,
     pub(crate) expiration: Template,
+    pub(crate) reply_to: Template,
+    pub(crate) content_encoding: Template,
     pub(crate) content_type: String,
     pub(crate) own_headers: bool,
     pub(crate) text_headers: bool,

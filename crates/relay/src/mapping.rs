@@ -392,6 +392,8 @@ impl Mapping {
         self.properties.add_headers(event, &mut headers.all)?;
         let Properties { message_id: custom_id, event_type: custom_type, correlation_id } =
             self.properties.render(event)?;
+        let reply_to = self.properties.reply_to(event)?;
+        let content_encoding = self.properties.content_encoding(event)?;
         let exchange = self.destination.exchange(event)?;
         scratch.routing_key.clear();
         self.destination.routing_key(event, &mut scratch.routing_key)?;
@@ -409,6 +411,8 @@ impl Mapping {
                 row.correlation_id.text()?
             },
             content_type: self.properties.content_type.as_deref().unwrap_or(content_type),
+            content_encoding: content_encoding.as_deref(),
+            reply_to: reply_to.as_deref(),
             timestamp_s: event.occurred_at.and_then(Timestamp::amqp),
             priority: self.properties.priority(event)?,
             expiration_ms: self.properties.expiration_ms(event)?,

@@ -32,8 +32,8 @@ pub use limits::APP_ID;
 pub(crate) use limits::{SHORT_STRING_BYTES_MAX, check_header_size, short_string};
 pub use reason::Reason;
 pub(crate) use reason::{FirstError, MappingError};
-pub use stored::StoredMessage;
-pub(crate) use stored::{owned_headers, reserved_entries};
+pub use stored::{CONTENT_ENCODING, REPLY_TO, StoredMessage};
+pub(crate) use stored::{ReservedEntries, owned_headers};
 
 /// A message that is ready to publish. The publisher adds `delivery_mode`, `mandatory` and `app_id`.
 ///
@@ -53,7 +53,7 @@ pub struct Message {
     pub expiration_ms: Option<u32>,
     block: Arc<[u8]>,
     /// Where each [`Part`] ends in the block; the body is the rest.
-    ends: [u32; 8],
+    ends: [u32; PARTS],
     has_correlation_id: bool,
     /// A body that is too large to be copied into the block.
     large_body: Option<Bytes>,
@@ -67,10 +67,14 @@ enum Part {
     EventType,
     CorrelationId,
     ContentType,
+    ContentEncoding,
+    ReplyTo,
     OutboxId,
     Traceparent,
     Headers,
 }
+
+const PARTS: usize = Part::Headers as usize + 1;
 
 /// The input of [`Message::new`].
 #[derive(Default)]
@@ -86,6 +90,8 @@ pub(crate) struct Parts<'a> {
     pub(crate) event_type: &'a str,
     pub(crate) correlation_id: Option<&'a str>,
     pub(crate) content_type: &'a str,
+    pub(crate) content_encoding: Option<&'a str>,
+    pub(crate) reply_to: Option<&'a str>,
     pub(crate) timestamp_s: Option<u64>,
     pub(crate) priority: Option<u8>,
     pub(crate) expiration_ms: Option<u32>,
@@ -106,11 +112,13 @@ impl Message {
             short_string("type", parts.event_type)?,
             short_string("correlation id", parts.correlation_id.unwrap_or_default())?,
             short_string("content type", parts.content_type)?,
+            short_string("property content_encoding", parts.content_encoding.unwrap_or_default())?,
+            short_string("property reply_to", parts.reply_to.unwrap_or_default())?,
             parts.outbox_id.unwrap_or_default(),
             parts.traceparent.unwrap_or_default(),
         ];
         block.clear();
-        let mut ends = [0; 8];
+        let mut ends = [0; PARTS];
         for (part, end) in texts.map(str::as_bytes).into_iter().chain([parts.headers]).zip(&mut ends) {
             block.extend_from_slice(part);
             *end = u32::try_from(block.len()).expect("a row is at most 1 GiB");
@@ -151,6 +159,8 @@ impl Message {
             event_type: self.event_type(),
             correlation_id: self.correlation_id(),
             content_type: self.content_type(),
+            content_encoding: self.content_encoding(),
+            reply_to: self.reply_to(),
             timestamp_s: self.timestamp_s,
             priority: self.priority,
             expiration_ms: self.expiration_ms,
@@ -177,12 +187,12 @@ impl Message {
 
     /// The id of the outbox row, if a template has made `message_id` differ from it. It is not published.
     pub(crate) fn outbox_id(&self) -> Option<&str> {
-        Some(self.text(Part::OutboxId)).filter(|id| !id.is_empty())
+        self.text_if_any(Part::OutboxId)
     }
 
     /// The row's trace context, if traces are exported and the message format has no header for it.
     pub(crate) fn unpublished_traceparent(&self) -> Option<&str> {
-        Some(self.text(Part::Traceparent)).filter(|text| !text.is_empty())
+        self.text_if_any(Part::Traceparent)
     }
 
     /// The property `type`.
@@ -198,6 +208,16 @@ impl Message {
     /// The property `content_type`.
     pub fn content_type(&self) -> &str {
         self.text(Part::ContentType)
+    }
+
+    /// The property `content_encoding`. It is never empty.
+    pub fn content_encoding(&self) -> Option<&str> {
+        self.text_if_any(Part::ContentEncoding)
+    }
+
+    /// The property `reply_to`. It is never empty.
+    pub fn reply_to(&self) -> Option<&str> {
+        self.text_if_any(Part::ReplyTo)
     }
 
     /// All headers except `postrider_position`. Names are unique and at most 255 bytes long.
@@ -236,6 +256,10 @@ impl Message {
 
     fn text(&self, part: Part) -> &str {
         std::str::from_utf8(self.part(part)).expect("the bytes were copied from a str")
+    }
+
+    fn text_if_any(&self, part: Part) -> Option<&str> {
+        (!self.part(part).is_empty()).then(|| self.text(part))
     }
 }
 

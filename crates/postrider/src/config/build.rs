@@ -8,6 +8,7 @@ use postrider_postgres::internal::preflight::tables::{Listed, Route};
 use postrider_postgres::{FatalProblem, Reason, RelayTarget, Retention, Server, TableName, Uuids};
 use postrider_rabbitmq::Endpoint;
 use postrider_relay as relay;
+use postrider_relay::internal::{CONTENT_ENCODING, REPLY_TO};
 
 use crate::config::{Config, ConfigError, ExtraRoute, Message, MessageFormat, TableRoute, split_type_name};
 
@@ -202,6 +203,15 @@ fn extra_route(route: &ExtraRoute) -> relay::ExtraRoute {
 /// Returns the templates for the message properties and headers.
 fn properties(message: &Message) -> relay::Shape {
     let type_names = message.type_names.iter().filter_map(|text| split_type_name(text));
+    // A setting that is not used gets no entry, so that it has no effect on `mapping_hash`.
+    let reserved = [(REPLY_TO, &message.reply_to), (CONTENT_ENCODING, &message.content_encoding)]
+        .into_iter()
+        .filter(|(_, template)| template.constant() != Some(""))
+        .map(|(name, template)| relay::HeaderTemplate {
+            name: name.into(),
+            kind: relay::HeaderKind::Text,
+            value: template.clone(),
+        });
     relay::Shape {
         message_id: message.id.clone(),
         event_type: message.event_type.clone(),
@@ -212,7 +222,7 @@ fn properties(message: &Message) -> relay::Shape {
         own_headers: message.own_headers,
         text_headers: message.text_headers,
         flat_headers: message.flat_headers,
-        headers: message.headers.clone(),
+        headers: message.headers.iter().cloned().chain(reserved).collect(),
         type_names: type_names.map(|(event_type, name)| (event_type.into(), name.into())).collect(),
         type_name: message.type_name.clone(),
     }

@@ -240,6 +240,19 @@ const MESSAGE: &[Key] = &[
         "Template for the `expiration` property, in milliseconds. Omitted if empty or NULL.",
     ),
     key(
+        "reply_to",
+        TEMPLATE,
+        Is(""),
+        "Template for the `reply_to` property, of at most 255 bytes. Omitted if empty or NULL.",
+    ),
+    key(
+        "content_encoding",
+        TEMPLATE,
+        Is(""),
+        "Template for the `content_encoding` property, of at most 255 bytes. Omitted if empty or NULL. The \
+         relay does not compress the body.",
+    ),
+    key(
         "content_type",
         SHORT,
         Is(""),

@@ -123,10 +123,12 @@ impl Frames {
     /// Appends the property flags and values in the order of section 4.2.6.1.
     fn properties(&mut self, message: &Message) {
         const CONTENT_TYPE: u16 = 1 << 15;
+        const CONTENT_ENCODING: u16 = 1 << 14;
         const HEADERS: u16 = 1 << 13;
         const DELIVERY_MODE: u16 = 1 << 12;
         const PRIORITY: u16 = 1 << 11;
         const CORRELATION_ID: u16 = 1 << 10;
+        const REPLY_TO: u16 = 1 << 9;
         const EXPIRATION: u16 = 1 << 8;
         const MESSAGE_ID: u16 = 1 << 7;
         const TIMESTAMP: u16 = 1 << 6;
@@ -136,8 +138,10 @@ impl Frames {
         // Empty properties are omitted, because some consumers fail on them.
         for (flag, present) in [
             (CONTENT_TYPE, !message.content_type().is_empty()),
+            (CONTENT_ENCODING, message.content_encoding().is_some()),
             (PRIORITY, message.priority.is_some()),
             (CORRELATION_ID, message.correlation_id().is_some()),
+            (REPLY_TO, message.reply_to().is_some()),
             (EXPIRATION, message.expiration_ms.is_some()),
             (MESSAGE_ID, !message.message_id().is_empty()),
             (TIMESTAMP, message.timestamp_s.is_some()),
@@ -149,6 +153,9 @@ impl Frames {
         }
         self.u16(flags);
         self.short_if_any(message.content_type());
+        if let Some(encoding) = message.content_encoding() {
+            self.short(encoding);
+        }
         self.length_prefixed(|out| {
             out.bytes.extend_from_slice(message.header_table());
             out.short(POSITION);
@@ -163,6 +170,9 @@ impl Frames {
         self.bytes.extend(message.priority);
         if let Some(id) = message.correlation_id() {
             self.short(id);
+        }
+        if let Some(address) = message.reply_to() {
+            self.short(address);
         }
         if let Some(ms) = message.expiration_ms {
             self.short(&ms.to_string());

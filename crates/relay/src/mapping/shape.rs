@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use super::template::{Template, TemplateError};
 use crate::message::{
-    Body, HeaderTable, HeaderValue, MappingError, Reason, SHORT_STRING_BYTES_MAX, check_header_size,
-    is_own_header, read_headers, short_string,
+    Body, CONTENT_ENCODING, HeaderTable, HeaderValue, MappingError, REPLY_TO, Reason, SHORT_STRING_BYTES_MAX,
+    check_header_size, is_own_header, read_headers, short_string,
 };
 use crate::outbox::{Cell, Extra, Timestamp};
 
@@ -39,7 +39,8 @@ pub struct Shape {
     pub text_headers: bool,
     /// Whether to drop row headers that are arrays or objects, instead of quarantining the row.
     pub flat_headers: bool,
-    /// Additional headers.
+    /// Additional headers. As in a stored message, the reserved names `postrider_reply_to` and `postrider_content_encoding`
+    /// stand for the properties `reply_to` and `content_encoding`, which are omitted like `priority`.
     pub headers: Vec<HeaderTemplate>,
     /// The value of `{type_name}` for specific event types.
     pub type_names: BTreeMap<Box<str>, Box<str>>,
@@ -137,6 +138,8 @@ pub(crate) struct PropertyTemplates {
     correlation_id: Option<Template<Placeholder>>,
     priority: Option<Template<Placeholder>>,
     expiration: Option<Template<Placeholder>>,
+    reply_to: Option<Template<Placeholder>>,
+    content_encoding: Option<Template<Placeholder>>,
     pub(super) content_type: Option<Box<str>>,
     pub(super) own_headers: bool,
     text_headers: bool,
@@ -154,7 +157,13 @@ impl PropertyTemplates {
         let if_custom = |template: &Template, default: &Template| {
             (template != default).then(|| resolve(template, extras))
         };
-        let headers = shape.headers.iter().map(|header| HeaderTemplate {
+        let reserved = |name: &str| {
+            let entry = shape.headers.iter().find(|header| &*header.name == name)?;
+            Some(resolve(&entry.value, extras))
+        };
+        let headers =
+            shape.headers.iter().filter(|header| !matches!(&*header.name, REPLY_TO | CONTENT_ENCODING));
+        let headers = headers.map(|header| HeaderTemplate {
             name: header.name.clone(),
             kind: header.kind,
             value: resolve(&header.value, extras),
@@ -165,6 +174,8 @@ impl PropertyTemplates {
             correlation_id: if_custom(&shape.correlation_id, &default.correlation_id),
             priority: if_custom(&shape.priority, &default.priority),
             expiration: if_custom(&shape.expiration, &default.expiration),
+            reply_to: reserved(REPLY_TO),
+            content_encoding: reserved(CONTENT_ENCODING),
             content_type: shape.content_type.clone(),
             own_headers: shape.own_headers,
             text_headers: shape.text_headers,
@@ -234,6 +245,14 @@ impl PropertyTemplates {
         number(self.expiration.as_ref(), event, "message.expiration is not an integer from 0 to 4294967295")
     }
 
+    pub(super) fn reply_to(&self, event: &Event<'_>) -> Result<Option<String>, MappingError> {
+        non_empty(self.reply_to.as_ref(), event)
+    }
+
+    pub(super) fn content_encoding(&self, event: &Event<'_>) -> Result<Option<String>, MappingError> {
+        non_empty(self.content_encoding.as_ref(), event)
+    }
+
     /// Adds the configured headers, replacing any of the same name.
     pub(super) fn add_headers(&self, event: &Event<'_>, table: &mut HeaderTable) -> Result<(), MappingError> {
         for header in &self.headers {
@@ -289,13 +308,21 @@ fn optional(template: &Template<Placeholder>, event: &Event<'_>) -> Result<Optio
     }
 }
 
+/// Like [`optional`], but also returns `None` if there is no template or its result is empty.
+fn non_empty(
+    template: Option<&Template<Placeholder>>,
+    event: &Event<'_>,
+) -> Result<Option<String>, MappingError> {
+    let Some(template) = template else { return Ok(None) };
+    Ok(optional(template, event)?.filter(|text| !text.is_empty()))
+}
+
 fn number<T: FromStr>(
     template: Option<&Template<Placeholder>>,
     event: &Event<'_>,
     error: &str,
 ) -> Result<Option<T>, MappingError> {
-    let Some(template) = template else { return Ok(None) };
-    let text = optional(template, event)?.filter(|text| !text.is_empty());
+    let text = non_empty(template, event)?;
     text.map(|text| text.trim().parse().map_err(|_| (Reason::BadValue, error.to_owned()))).transpose()
 }
 

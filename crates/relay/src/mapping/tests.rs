@@ -1,6 +1,7 @@
 //! Tests the mapping with values that the recorded corpus does not contain.
 
 use super::*;
+use crate::message::{CONTENT_ENCODING, REPLY_TO};
 use crate::outbox::{ColumnRef, Columns};
 use crate::pgoutput::Lsn;
 
@@ -112,6 +113,45 @@ fn the_quarantine_gets_the_row_id_when_a_template_changes_the_message_id() {
         assert_eq!((stored.message_id.as_deref(), stored.outbox_id()), (Some("postrider/1"), Some("1")));
         let retried = stored.complete(POSITION, 0).unwrap();
         assert!(retried.headers().all(|(name, _)| !name.starts_with("postrider_")));
+    }
+}
+
+#[test]
+fn reply_to_and_content_encoding_are_optional_short_strings() {
+    let map = |entry: Option<&str>, value: Value<'_>| {
+        let entry = entry.map(|name| HeaderTemplate {
+            name: name.into(),
+            kind: HeaderKind::Text,
+            value: "{correlation_id}".parse().unwrap(),
+        });
+        let shape = Shape {
+            headers: entry.into_iter().collect(),
+            correlation_id: "c".parse().unwrap(),
+            ..Shape::default()
+        };
+        let (mapping, row) =
+            (Mapping::new(Settings { shape, ..Settings::default() }), row(Value::Null, Value::Null, value));
+        mapping.map_row(&layout(ColumnType::Json), &row, POSITION, false).result.map(|mapped| mapped.message)
+    };
+    let plain = map(None, Value::Null).unwrap();
+    let (longest, too_long) = ("x".repeat(255), "é".repeat(128));
+    for (entry, expected) in
+        [(REPLY_TO, (Some(&*longest), None)), (CONTENT_ENCODING, (None, Some(&*longest)))]
+    {
+        for absent in [Value::Null, Value::Text(b"")] {
+            assert_eq!(map(Some(entry), absent).unwrap(), plain);
+        }
+        let message = map(Some(entry), Value::Text(longest.as_bytes())).unwrap();
+        assert_eq!((message.reply_to(), message.content_encoding()), expected);
+        assert_eq!(message.header_table(), plain.header_table());
+        assert_eq!(message.header_frame_bytes(), plain.header_frame_bytes() + 256);
+        assert_eq!(StoredMessage::from(&message).complete(POSITION, 0).unwrap(), message);
+
+        for (value, reason) in [(too_long.as_bytes(), Reason::ShortString), (b"\xff", Reason::BadValue)] {
+            let refused = map(Some(entry), Value::Text(value)).unwrap_err();
+            assert_eq!(refused.reason, reason);
+            assert!(refused.draft.complete(POSITION, 0).is_err(), "a retry must not drop the property");
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Builds what the quarantine stores for a row that cannot be mapped.
 
-use crate::message::{Body, Headers, StoredMessage, owned_headers, read_headers, reserved_entries};
+use crate::message::{Body, Headers, ReservedEntries, StoredMessage, owned_headers, read_headers};
 use crate::outbox::{Cell, Row, Timestamp};
 use crate::pgoutput::Position;
 
@@ -52,12 +52,19 @@ impl Mapping {
         is_complete &= self.properties.add_headers(&event, &mut headers.all).is_ok();
         let Properties { message_id, event_type, correlation_id } =
             self.properties.render(&event).unwrap_or_default();
-        let reserved = reserved_entries(
-            id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)),
-            self.unpublished_traceparent(row),
-            self.properties.priority(&event).unwrap_or_default(),
-            self.properties.expiration_ms(&event).unwrap_or_default(),
-        );
+        let (reply_to, content_encoding) =
+            (self.properties.reply_to(&event), self.properties.content_encoding(&event));
+        is_complete &= reply_to.is_ok() && content_encoding.is_ok();
+        let (reply_to, content_encoding) =
+            (reply_to.unwrap_or_default(), content_encoding.unwrap_or_default());
+        let reserved = ReservedEntries {
+            outbox_id: id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)),
+            traceparent: self.unpublished_traceparent(row),
+            priority: self.properties.priority(&event).unwrap_or_default(),
+            expiration_ms: self.properties.expiration_ms(&event).unwrap_or_default(),
+            reply_to: reply_to.as_deref(),
+            content_encoding: content_encoding.as_deref(),
+        };
         let mut routing_key = String::new();
         let routed = routable && self.destination.routing_key(&event, &mut routing_key).is_ok();
         StoredMessage {
@@ -73,12 +80,12 @@ impl Mapping {
             } else {
                 text(row.correlation_id)
             },
-            // If the envelope or its headers could not be built, the missing content type stops a retry from
-            // sending the bare payload.
+            // If the envelope, its headers, `reply_to` or `content_encoding` could not be built, the missing content
+            // type stops a retry from sending the payload without them.
             content_type: is_complete
                 .then(|| self.properties.content_type.as_deref().unwrap_or(content_type).into()),
             timestamp_s: occurred_at.and_then(Timestamp::amqp),
-            headers: [owned_headers(read_headers(headers.all.as_bytes())), reserved].concat(),
+            headers: [owned_headers(read_headers(headers.all.as_bytes())), reserved.encode()].concat(),
             bad_headers: headers.bad,
             body: body.map(Body::into_bytes),
             row: Some(row.to_json().into()),

@@ -19,11 +19,13 @@ impl Message {
         FRAME
             + CLASS_WEIGHT_BODY_SIZE_FLAGS
             + if_any(self.content_type())
+            + self.content_encoding().map_or(0, short)
             + (4 + self.header_table().len() + position)
             + DELIVERY_MODE
             + usize::from(self.priority.is_some())
             + self.expiration_ms.map_or(0, |ms| 1 + digits(ms))
             + self.correlation_id().map_or(0, short)
+            + self.reply_to().map_or(0, short)
             + if_any(self.message_id())
             + self.timestamp_s.map_or(0, |_| 8)
             + if_any(self.event_type())

@@ -18,6 +18,10 @@ const OUTBOX_ID: &str = "postrider_outbox_id";
 const TRACEPARENT: &str = "postrider_traceparent";
 const PRIORITY: &str = "postrider_priority";
 const EXPIRATION: &str = "postrider_expiration";
+/// The reserved entry for the property `reply_to`, in [`StoredMessage::headers`] and [`crate::Shape::headers`].
+pub const REPLY_TO: &str = "postrider_reply_to";
+/// Like [`REPLY_TO`], for the property `content_encoding`.
+pub const CONTENT_ENCODING: &str = "postrider_content_encoding";
 
 /// A message whose parts may be missing or invalid.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,12 +56,15 @@ pub struct StoredMessage {
 impl From<&Message> for StoredMessage {
     fn from(message: &Message) -> StoredMessage {
         let mut headers = owned_headers(message.headers());
-        headers.extend(reserved_entries(
-            message.outbox_id(),
-            message.unpublished_traceparent(),
-            message.priority,
-            message.expiration_ms,
-        ));
+        let reserved = ReservedEntries {
+            outbox_id: message.outbox_id(),
+            traceparent: message.unpublished_traceparent(),
+            priority: message.priority,
+            expiration_ms: message.expiration_ms,
+            reply_to: message.reply_to(),
+            content_encoding: message.content_encoding(),
+        };
+        headers.extend(reserved.encode());
         StoredMessage {
             exchange: Some(Arc::clone(&message.exchange)),
             routing_key: Some(message.routing_key().into()),
@@ -75,20 +82,41 @@ impl From<&Message> for StoredMessage {
     }
 }
 
-/// Encodes the values that [`StoredMessage`] has no field for.
-pub(crate) fn reserved_entries(
-    outbox_id: Option<&str>,
-    traceparent: Option<&str>,
-    priority: Option<u8>,
-    expiration_ms: Option<u32>,
-) -> Vec<(Arc<str>, HeaderValue)> {
-    let entries = [
-        outbox_id.map(|id| (OUTBOX_ID, HeaderValue::Text(id))),
-        traceparent.map(|text| (TRACEPARENT, HeaderValue::Text(text))),
-        priority.map(|priority| (PRIORITY, HeaderValue::Long(priority.into()))),
-        expiration_ms.map(|ms| (EXPIRATION, HeaderValue::Long(ms.into()))),
-    ];
-    owned_headers(entries.into_iter().flatten())
+/// The values that [`StoredMessage`] has no field for.
+pub(crate) struct ReservedEntries<'a> {
+    pub(crate) outbox_id: Option<&'a str>,
+    pub(crate) traceparent: Option<&'a str>,
+    pub(crate) priority: Option<u8>,
+    pub(crate) expiration_ms: Option<u32>,
+    pub(crate) reply_to: Option<&'a str>,
+    pub(crate) content_encoding: Option<&'a str>,
+}
+
+impl ReservedEntries<'_> {
+    /// Returns an entry of [`StoredMessage::headers`] for each value that is set.
+    pub(crate) fn encode(&self) -> Vec<(Arc<str>, HeaderValue)> {
+        let entries = [
+            self.outbox_id.map(|id| (OUTBOX_ID, HeaderValue::Text(id))),
+            self.traceparent.map(|text| (TRACEPARENT, HeaderValue::Text(text))),
+            self.priority.map(|priority| (PRIORITY, HeaderValue::Long(priority.into()))),
+            self.expiration_ms.map(|ms| (EXPIRATION, HeaderValue::Long(ms.into()))),
+            self.reply_to.map(|text| (REPLY_TO, HeaderValue::Text(text))),
+            self.content_encoding.map(|text| (CONTENT_ENCODING, HeaderValue::Text(text))),
+        ];
+        owned_headers(entries.into_iter().flatten())
+    }
+}
+
+/// Reads the reserved entry of a text property, which an operator may have edited.
+fn text_property<'a>(
+    headers: &'a [(Arc<str>, HeaderValue)],
+    entry: &str,
+) -> Result<Option<&'a str>, MappingError> {
+    match headers.iter().find(|(name, _)| &**name == entry) {
+        None => Ok(None),
+        Some((_, HeaderValue::Text(text))) => Ok(Some(text)),
+        Some(_) => Err((Reason::BadHeader, format!("{entry} is not a string"))),
+    }
 }
 
 fn text_entry<'a>(headers: &'a [(Arc<str>, HeaderValue)], entry: &str) -> Option<&'a str> {
@@ -108,7 +136,7 @@ pub(crate) fn owned_headers<'a>(
 impl StoredMessage {
     /// Whether this entry of [`Self::headers`] is data about the message instead of a header to publish.
     pub fn is_reserved_entry(name: &str) -> bool {
-        [OUTBOX_ID, TRACEPARENT, PRIORITY, EXPIRATION].contains(&name)
+        [OUTBOX_ID, TRACEPARENT, PRIORITY, EXPIRATION, REPLY_TO, CONTENT_ENCODING].contains(&name)
     }
 
     /// Reads a numeric reserved entry, which an operator may have edited.
@@ -158,6 +186,8 @@ impl StoredMessage {
             event_type: required("type", self.event_type.as_deref())?,
             correlation_id: self.correlation_id.as_deref(),
             content_type: required("content type", self.content_type.as_deref())?,
+            content_encoding: text_property(&self.headers, CONTENT_ENCODING)?,
+            reply_to: text_property(&self.headers, REPLY_TO)?,
             timestamp_s: self.timestamp_s,
             priority,
             expiration_ms,
@@ -217,6 +247,9 @@ mod tests {
             StoredMessage { correlation_id: long(), ..valid.clone() },
             short_string("the correlation id has 256 bytes, the limit is 255"),
         );
+        let edited = (Arc::from(REPLY_TO), HeaderValue::Long(7));
+        let refused = Err((Reason::BadHeader, "postrider_reply_to is not a string"));
+        check(StoredMessage { headers: vec![edited], ..valid.clone() }, refused);
         let header = (Arc::from("h".repeat(256)), HeaderValue::Bool(true));
         let refused = Err((Reason::BadHeader, "a header's name has 256 bytes"));
         check(StoredMessage { headers: vec![header], ..valid.clone() }, refused);

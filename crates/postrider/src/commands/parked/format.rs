@@ -80,6 +80,10 @@ pub(super) struct Details {
     summary: Summary,
     correlation_id: Option<String>,
     content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reply_to: Option<String>,
     /// The original headers, without those added by parking.
     headers: Map<String, Value>,
     /// Only with `--payload`.
@@ -100,6 +104,8 @@ impl Details {
             summary: Summary::of(message),
             correlation_id: message.correlation_id().map(str::to_owned),
             content_type: message.content_type().map(str::to_owned),
+            content_encoding: message.content_encoding().map(str::to_owned),
+            reply_to: message.reply_to().map(str::to_owned),
             headers: message.headers().into_iter().map(|(name, header)| (name, value(header))).collect(),
             payload: payload.then(|| Payload::from(Some(message.body().to_vec()))),
         }
@@ -108,9 +114,10 @@ impl Details {
 
 /// Formats one property per line, followed by the payload. Messages after the first start with a blank line.
 pub(super) fn text(message: &ParkedMessage, payload: bool, first: bool) -> String {
-    let Details { summary, correlation_id, content_type, headers, payload } = Details::of(message, payload);
+    let Details { summary, correlation_id, content_type, content_encoding, reply_to, headers, payload } =
+        Details::of(message, payload);
     let exchange = or_dash(summary.exchange.as_ref().map(|name| format!("{name:?}")));
-    let lines = [
+    let mut lines = vec![
         ("id", escape_or_dash(summary.message_id.as_deref())),
         ("type", escape_or_dash(summary.event_type.as_deref())),
         ("reason", escape_or_dash(summary.reason.as_deref())),
@@ -124,9 +131,11 @@ pub(super) fn text(message: &ParkedMessage, payload: bool, first: bool) -> Strin
         ("deliveries", or_dash(summary.deliveries)),
         ("correlation", escape_or_dash(correlation_id.as_deref())),
         ("content type", escape_or_dash(content_type.as_deref())),
-        ("headers", escape(&Value::from(headers).to_string())),
-        ("payload", table::bytes(summary.bytes as u64)),
     ];
+    lines.extend(content_encoding.map(|encoding| ("encoding", escape(&encoding))));
+    lines.extend(reply_to.map(|address| ("reply to", escape(&address))));
+    lines.push(("headers", escape(&Value::from(headers).to_string())));
+    lines.push(("payload", table::bytes(summary.bytes as u64)));
     let gap = if first { "" } else { "\n" };
     gap.to_owned() + &properties(&lines) + &payload.map_or_else(String::new, |payload| payload.lines())
 }

@@ -16,6 +16,8 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
     check_ordering(outbox, values)?;
     check_constant::<u8>("message.priority", &message.priority, u8::MAX)?;
     check_constant::<u32>("message.expiration", &message.expiration, u32::MAX)?;
+    check_constant_length("message.reply_to", &message.reply_to)?;
+    check_constant_length("message.content_encoding", &message.content_encoding)?;
     let columns = outbox.columns();
     for role in Role::ALL.into_iter().filter(|role| role.is_required() && *role != Role::Id) {
         let source = columns.get(role);
@@ -47,6 +49,8 @@ pub(super) fn check(config: &Config, values: &Values) -> Result<()> {
         ("message.correlation_id", &message.correlation_id),
         ("message.priority", &message.priority),
         ("message.expiration", &message.expiration),
+        ("message.reply_to", &message.reply_to),
+        ("message.content_encoding", &message.content_encoding),
         ("message.type_name", &message.type_name),
     ];
     let routes = rabbitmq.routes.iter().flat_map(|route| route.exchange.iter().chain(&route.routing_key));
@@ -122,6 +126,13 @@ fn check_constant<T: std::str::FromStr + std::fmt::Display + Copy>(
 ) -> Result<()> {
     let is_valid = template.constant().is_none_or(|text| text.is_empty() || text.parse::<T>().is_ok());
     ensure!(is_valid, "read {path}: expected an integer from 0 to {max}, or a column in braces");
+    Ok(())
+}
+
+/// Checks the length of a text property now if it is the same for all events.
+fn check_constant_length(path: &str, template: &Template) -> Result<()> {
+    let bytes = template.constant().map_or(0, str::len);
+    ensure!(bytes <= 255, "read {path}: it has {bytes} bytes, but AMQP allows at most 255");
     Ok(())
 }
 

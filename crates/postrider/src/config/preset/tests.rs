@@ -169,10 +169,14 @@ fn preset_is_printed_as_toml() {
 
 #[test]
 fn inconsistent_message_settings_are_rejected() {
+    let too_long = format!("message.reply_to={}", "é".repeat(128));
     for (set, expected) in [
         (&["message.format=template"][..], "read message.body: it is empty, and message.format = template"),
         (&["message.headers=a={payload}"], "read message.headers from --set: {payload} is unknown"),
         (&["message.priority=prio"], "read message.priority: expected an integer from 0 to 255"),
+        (&[too_long.as_str()], "read message.reply_to: it has 256 bytes"),
+        (&["message.reply_to={queue}"], "read message.reply_to from --set: {queue} is unknown"),
+        (&["message.content_encoding={zip}"], "read message.content_encoding from --set: {zip} is unknown"),
         (&["outbox.aggregate_id="], "read outbox.aggregate_id from --set: name the column"),
         (&["outbox.ordered=false", "outbox.id="], "use outbox.ordered = false without outbox.id"),
         (&["outbox.ordered=false", "outbox.aggregate_id=a"], "use outbox.ordered = false with outbox.agg"),

@@ -36,7 +36,9 @@ async fn retried_message_is_unchanged_and_handled_once() -> Result<()> {
         ensure!(shown[0]["headers"] == headers && shown[0]["payload"] == "452d3200ff", "{shown}");
         ensure!(shown[0]["routing_key"] == consumer.queue.name() && shown[0]["exchange"] == "", "{shown}");
         ensure!(shown[0]["consumer"] == "worker", "{shown}");
+        ensure!(shown[0]["reply_to"] == "r" && shown[0]["content_encoding"] == "none", "{shown}");
         let page = consumer.call("show --id E-2", 0).await?.stdout;
+        ensure!(page.contains("encoding      none\nreply to      r\n"), "{page}");
         ensure!(page.contains("first failure 2") && !page.contains("452d32"), "{page}");
 
         // The inbox still holds the failure count, so one more failure would park the message again.

@@ -13,4 +13,5 @@ mod headers_exchange;
 mod local_times;
 mod payloads;
 mod preview;
+mod reply_and_encoding;
 mod untrusted_rows;

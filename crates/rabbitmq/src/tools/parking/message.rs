@@ -78,6 +78,16 @@ impl ParkedMessage {
         self.properties.content_type().as_ref().map(ShortString::as_str)
     }
 
+    /// The `content_encoding` property.
+    pub fn content_encoding(&self) -> Option<&str> {
+        self.properties.content_encoding().as_ref().map(ShortString::as_str)
+    }
+
+    /// The `reply_to` property.
+    pub fn reply_to(&self) -> Option<&str> {
+        self.properties.reply_to().as_ref().map(ShortString::as_str)
+    }
+
     /// The `correlation_id` property.
     pub fn correlation_id(&self) -> Option<&str> {
         self.properties.correlation_id().as_ref().map(ShortString::as_str)
