@@ -21,6 +21,21 @@
 //! | `marking` | marking or deleting published rows, and the record of the rows that were left out |
 //! | `operator` | queries behind the operator commands |
 //! | `doctor` | diagnostics with suggested fixes |
+//!
+//! # Statements
+//!
+//! A fixed statement on Postrider's own tables is a `.sql` file beside its caller, which includes it with
+//! `include_str!` and reads its columns by name. The file's first comment describes its parameters. Add a cast where
+//! PostgreSQL cannot infer a parameter's type, so that the file can be pasted into psql with `\bind`. A statement of
+//! one or two lines can be a constant instead.
+//!
+//! A statement is assembled in Rust if it reads the application's tables, or if its text depends on the schema or on an
+//! operator's filter. So are statements that share a long condition, and those that must reach the server as one
+//! message.
+//!
+//! The binary must also work on the schemas of earlier releases. If a statement does not, add a line such as `--
+//! Schema: 7 and later` or `-- Schema: 7 to 8`, with the numbers of `SchemaLevel`. `cargo xtask test statements::`
+//! prepares each file on every schema that it claims to support.
 
 mod compat;
 mod connect;

@@ -2,6 +2,37 @@
 //!
 //! A relay reads either a replication slot ([`wal`]) or a table that triggers fill ([`polling`]). A [`backfill`]
 //! sends the rows that either has missed, and [`failover`] decides whether a slot is still usable after a promotion.
+//!
+//! # Behaviour of PostgreSQL that shaped the design
+//!
+//! - A cancelled wait for a synchronous standby is a successful commit with a warning. A waiting process does not
+//!   notice that its client has left, and `statement_timeout` ends the wait only for a commit inside a `DO` block or a
+//!   procedure.
+//! - While a snapshot is held, a lookup reads every version of an updated row. The position is therefore a new row with
+//!   a higher key each time.
+//! - The statistics count an update or a delete that was rolled back.
+//! - The status interval must stay below a third of `wal_sender_timeout`.
+//! - Closing a socket with unread data resets it, and the walsender then never reads the last status update. A clean
+//!   stop therefore reads until the server closes the connection.
+//! - A fast shutdown hangs while acknowledgements are withheld, and floods the client with keepalives that request a
+//!   reply. The relay disconnects when it sees that flood.
+//! - Up to version 17, a missing publication is an error at the first change. Version 18 warns and skips the events.
+//! - The stream can deliver a commit before queries see it. Without synchronous replication, that lasts only a moment,
+//!   and the relay does not wait. It therefore never selects a row in order to publish a decoded event.
+//! - Pruning must compare against `pg_current_wal_insert_lsn()`, because asynchronous commits are visible before they
+//!   are written.
+//! - Relation messages are per session and repeat after DDL. Version 14 sends empty transactions. Version 18 has been
+//!   reported to send a stray stream-abort message, so unknown message types are counted and ignored.
+//! - The server can omit the abort message of a streamed subtransaction that it has read back from disk. A streamed
+//!   logical message has the id of the top-level transaction.
+//! - If the server streams a savepoint that is already rolled back, it forgets the DDL that other sessions committed
+//!   meanwhile. It then omits new columns, and the rows of a newly attached partition, from the rest of the
+//!   transaction.
+//! - The server applies a streamed transaction's cache invalidations at the end of each block, but not at the start of
+//!   the next. A transaction that is decoded in between can leave an old enum label in the cache. It can do so for a
+//!   domain over that enum too.
+//! - A walsender can run only one logical `START_REPLICATION`.
+//! - A small `Bytes` slice keeps its whole read buffer alive, so messages copy their data out of the frame.
 
 pub(crate) mod backfill;
 pub(crate) mod failover;

@@ -12,6 +12,26 @@
 //!
 //! Applications should disable the `lapin` log target, because lapin logs returned messages with their bodies.
 //! Connection errors are reported as an [`Outage`].
+//!
+//! # Behaviour of RabbitMQ and lapin 4.12 that shaped the design
+//!
+//! - An unroutable message is confirmed. Only `mandatory` reveals it, and its return arrives before its confirm.
+//!   Confirms arrive out of order and can cover several messages.
+//! - On loopback, eight overlapping windows of 128 events are as fast as unbounded pipelining, and larger windows only
+//!   cost memory. One write per window also saves broker CPU time.
+//! - Windows on different channels tend to finish together. The number of extra lanes therefore follows the recent peak
+//!   of the confirms (`relay/src/publish/lanes.rs`). A limit that falls between two bursts leaves a distant broker
+//!   idle.
+//! - A bad publish closes the channel, and headers above `frame_max` the connection. The outcome of everything in
+//!   flight is then unknown.
+//! - A blocked broker stalls confirms without an error, and closing the connection hangs. Only heartbeats detect a
+//!   frozen broker, so every wait has a timeout.
+//! - lapin logs returned messages with their bodies, so that log target is disabled. Its `ShortString::from` panics
+//!   above 255 bytes.
+//! - Publishing and consuming need separate connections, because resource alarms block publishers.
+//! - The default `max_message_size` is 128 MiB in 3.x and 16 MiB from 4.0.
+//! - If an argument and a policy disagree, the lower limit or TTL applies, and the argument's dead-letter exchange. For
+//!   `overflow`, a classic queue follows the argument and a quorum queue the policy.
 
 mod compat;
 mod endpoint;

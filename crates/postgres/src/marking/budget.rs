@@ -1,4 +1,8 @@
 //! Limits what one pass spends on marks that fail.
+//!
+//! If the statement for a batch fails, the relay tries its rows singly and catches their errors, so the others are
+//! marked and the server logs only one. A pass postpones the rows for which it has no budget left. A row that only had
+//! to wait does not queue behind those that have failed. A row that was locked counts as failed.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Decides by which columns the row of each receipt is looked up. A migration may have changed the key since its event was read.
+//!
+//! If the key finds no row with that content, the relay also looks for the event's id, unless that is part of the key.
+//! Without an index on the id or on the unmarked rows, this scans the table once for each such batch.
 
 use postrider_relay::Role;
 use postrider_relay::internal::RowKey;

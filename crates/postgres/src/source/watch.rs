@@ -4,6 +4,10 @@
 //! that ends in a [`Wait`], the [`Watch`] therefore keeps the connection, and only asks whether the cause is still there.
 //! Nothing but a prompt "yes" prolongs the wait. Any other answer, an error or silence leads to a full attempt, so
 //! the question decides nothing about the slot.
+//!
+//! A relay waits in the same way for another process's recovery, for a free walsender, and for the repair of a polling
+//! table. While it finds no primary, it logs in twice per second, because only a new connection shows where an address
+//! leads.
 
 mod connection;
 mod wait;

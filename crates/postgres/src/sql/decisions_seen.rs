@@ -2,6 +2,8 @@
 //!
 //! Only the active relay writes it. `postrider.decide` and `postrider.erase_unstored` in `sql/schema.sql` and the binaries of
 //! earlier releases also read it, so the names of the members must not change.
+//!
+//! A command that may have stopped a loaded row waits until this column has its request.
 
 use std::collections::BTreeMap;
 

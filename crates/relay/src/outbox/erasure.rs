@@ -2,6 +2,9 @@
 //!
 //! `postrider.erase_unstored` in `sql/schema.sql` writes the selection into a request. The outbox rows may be gone, so it
 //! names ids and aggregates instead of positions.
+//!
+//! The relay reads those requests before the first event of a session, and drops the events as it drops those of a
+//! cancelled replay. A task omits the rows of an erasure that the relay has not seen yet.
 
 use std::collections::HashMap;
 use std::hash::Hash;

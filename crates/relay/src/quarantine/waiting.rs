@@ -6,6 +6,8 @@
 //!
 //! Rows are read in [`Unit`]s, which take turns within a fixed amount of memory. A unit whose first event is
 //! rejected leaves memory again and waits for its route, so a full queue cannot use up that memory.
+//!
+//! Cancellations are read from a table and not from the slot, so they survive the loss of the slot.
 
 mod read_back;
 mod spill;

@@ -3,6 +3,8 @@
 //! A comparison of signatures cannot find a change of behaviour, and today's tests cannot either if they were edited along
 //! with the change. The release's test programs, `inbox/real` and `inbox/clients`, are therefore built in a [`workspace`] with
 //! today's libraries and SQL files. They in turn run the release's tests in the other languages and the examples of its manual.
+//!
+//! That copy is in `target/compat`. `CONFORMANCE_LOOP` limits the scenarios that run all languages at once.
 
 mod adjustments;
 mod omissions;

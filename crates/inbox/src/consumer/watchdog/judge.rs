@@ -1,6 +1,31 @@
 //! Decides what the watchdog does about a wait for the database. It performs no I/O and reads no clock.
 //!
 //! The libraries of all languages are tested against the same cases, in `tests/watchdog.json`.
+//!
+//! # A connection that is silent until the deadline
+//!
+//! | The loop waits for | The server shows | The loop |
+//! | --- | --- | --- |
+//! | Anything | The session is working | Keeps waiting |
+//! | A commit | The session waits for a synchronous standby | Keeps waiting, and reports `database` |
+//! | A connection, or one of the library's statements | Anything else | Continues on a new connection |
+//! | A handler's statement or a commit | The session is gone or idle | Continues on a new connection |
+//! | A handler's statement or a commit | Nothing, because heartbeats fail | Keeps waiting, and reports `database` unless other statements are answered |
+//!
+//! # Unsubscribing
+//!
+//! The rules have three aims, in this order: no message reaches a delivery limit, a healthy process takes over, and the
+//! queue keeps a consumer.
+//!
+//! | A loop that cannot use the database | With `retry_for` | Without `retry_for` |
+//! | --- | --- | --- |
+//! | It holds no messages. | It unsubscribes at the deadline, so that it is not given the messages of another process. | The same, unless it is the queue's only consumer. |
+//! | It holds messages. | It unsubscribes 10 s after the deadline. | The same. |
+//! | It has unsubscribed, and the queue has no consumer. | It waits for the database, so the first process that recovers gets the queue. | It subscribes again a second later, although it cannot work yet. |
+//! | It is given messages that were already requeued in this outage. | It keeps them, to save their deliveries. If it sees another process subscribe, it waits for the deadline and 10 s again, and then unsubscribes. | The same. |
+//!
+//! Partitions have no delivery limit. A loop subscribes to them again if they have no consumer, and keeps offering
+//! their messages to other processes until one can work.
 
 use std::time::Duration;
 

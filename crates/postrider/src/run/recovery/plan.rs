@@ -1,4 +1,24 @@
-//! Decides the next step of connecting or recovering. `docs/architecture.md` shows the decision as a table.
+//! Decides the next step of connecting or recovering.
+//!
+//! `next_step` takes what the server reports, what the process remembers and a policy, and returns one step.
+//! `Facts::of` builds the first of these from the results of the queries. `drive` inspects, decides and performs until
+//! a step is final. `run`, `recover`, `init --source` and `slot adopt`, `drop` and `advance` differ only in their
+//! policy.
+//!
+//! | The server reports | `run` | `run` with `recover.auto` | `recover` | `init --source` |
+//! | --- | --- | --- | --- | --- |
+//! | Another consumer's slot | stop | stop | stop | stop |
+//! | A promotion | wait for proof, adopt | the same | copy, unless it is proven | stop, unless it is proven |
+//! | No slot | stop | measure, create it, copy | create it, copy | copy, switch |
+//! | An invalidated slot | stop | measure, drop it | drop it | copy, switch |
+//! | A slot that another client moved | record a gap, stop | adopt with a gap | keep it, copy | stop |
+//! | A missing or replaced publication | stop | stop | keep a readable slot, copy | stop if the slot is readable |
+//! | Copied rows that are unsent | stop | send, close their gaps | the same | stop |
+//! | A gap | stream | measure, copy | copy | stop |
+//! | Nothing wrong | stream | stream | done | switch |
+//!
+//! A recovery takes an advisory lock before its first change, and stands by while another process has the slot. An
+//! automatic one has further conditions, including a checkpoint from this cluster.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,28 @@
 //! Proves that the catalog rows which determine the relay's messages are unchanged since a transaction began.
 //!
 //! The server can decode a streamed row with an outdated version of these rows. If there is only one version, that cannot
-//! matter. "A streamed transaction" in `docs/architecture.md` has the whole argument.
+//! matter.
+//!
+//! The result equals that of protocol 1 for these reasons, none of which depends on an abort message:
+//!
+//! 1. Both protocols decode a row with the same function, `ReorderBufferProcessTXN`, from its WAL record and from
+//!    catalog rows. Streaming can use an outdated version of those rows. That cannot matter while each has only one
+//!    version.
+//! 2. For the tables that are streamed, those rows are known: the publication, its members, the tables, their columns,
+//!    and the columns' types and enum values. A change leaves its transaction's id in the `xmin` of one of them, or in
+//!    an `xmax` while it is not visible. A detached partition would leave nothing.
+//! 3. When a block begins, all its WAL has been written. The relay then reads those ids (`definitions.sql`), and passes
+//!    nothing on until it has the answer.
+//! 4. Each id must have ended before the transaction's first change. That holds below the slot's `catalog_xmin`, which
+//!    `SnapBuildProcessRunningXacts` keeps behind the snapshot of every transaction that the slot has yet to pass. It
+//!    also holds if the id had ended before the walsender started, and the transaction got its own id after that.
+//! 5. At the commit, `pg_xact_status` says which savepoints were rolled back.
+//!
+//! One change can go unnoticed: another table that is in the publication only between two of these readings. A block
+//! with its rows is refused. If the server omits them, only the indexes in that transaction's positions differ.
+//!
+//! The argument does not cover a small transaction that stays open while an enum value is renamed. It can get either
+//! name, with both protocols.
 
 use postrider_relay::Lsn;
 use tokio_postgres::Row;
