@@ -130,6 +130,10 @@ impl Case {
             }
         }
         ensure!(consumer.count_logged("cannot ") == 0, "a statement has failed: {:?}", consumer.log());
+        if self.subject.kind == Loop::Rust {
+            // Dropping it would cut its connections, and the Rust consumers of a test share one log.
+            consumer.stop().await?;
+        }
         Ok(())
     }
 }
