@@ -10,11 +10,13 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicBoolean;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.TransactionAwareDataSourceProxy;
 import postrider.Subject.Kind;
@@ -50,6 +52,31 @@ class WrappedPoolsTest {
             for (var request : requests) {
                 request.close();
             }
+            assertEquals("committed", fate.get());
+            borrowAll(subject); // This times out if a connection has leaked.
+        }
+    }
+
+    /** As during a restart of the database, the pool has no connection and cannot open one. */
+    @Test
+    void refusedLoginsCostNoMessageAndNoConnection() throws Exception {
+        try (var subject = new Subject(LAZY.get(0))) {
+            var isUp = new AtomicBoolean();
+            subject.pool.setMaximumPoolSize(3);
+            subject.pool.setInitializationFailTimeout(-1);
+            subject.pool.setDataSource(new DelegatingDataSource(Subject.PLAIN) {
+                @Override
+                public Connection getConnection() throws SQLException {
+                    if (!isUp.get()) {
+                        throw new SQLException("the database system is starting up", "57P03");
+                    }
+                    return super.getConnection();
+                }
+            });
+            var fate = new FutureTask<>(() -> subject.fateAfter((message, database) -> Thread.sleep(100)));
+            new Thread(fate).start();
+            Thread.sleep(SLOW_MILLIS);
+            isUp.set(true);
             assertEquals("committed", fate.get());
             borrowAll(subject); // This times out if a connection has leaked.
         }
