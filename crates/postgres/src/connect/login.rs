@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
@@ -158,7 +159,7 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
     let begin = format!("{}; {}", session_settings::begin_with_local_settings(), timeouts.statements(true));
     let client = SqlClient::new(client, pooled, begin);
     let SessionFacts { logical, version, encoding, has_acknowledgements, .. } = facts;
-    let primary = Primary::at_login(&client, server, logical).await.map_err(failed)?;
+    let primary = identify_primary(&client, server, logical).await.map_err(failed)?;
     let session = Session {
         server: server.clone(),
         endpoint,
@@ -176,6 +177,26 @@ async fn try_login(server: &Server, endpoint: Endpoint, pooled: bool) -> Result<
         driver,
     };
     Ok(Admin(Arc::new(session)))
+}
+
+/// Identifies the server of a new connection. `logical` says that it can decode the WAL.
+async fn identify_primary(
+    client: &SqlClient,
+    server: &Server,
+    logical: bool,
+) -> Result<Option<Primary>, tokio_postgres::Error> {
+    if logical || server.hosts.len() > 1 {
+        return Primary::read(client).await;
+    }
+    // Without a slot or a choice of hosts, the timeline only shows a running relay that its address has moved.
+    // A server that has refused the query is not asked again, because it would log an error at every login.
+    let (is_command, is_unreadable) = (server.on_slow_call.is_some(), &server.timelines.is_unreadable);
+    if is_command || is_unreadable.load(Ordering::Relaxed) {
+        return Ok(None);
+    }
+    let primary = Primary::read(client).await?;
+    is_unreadable.store(primary.is_none(), Ordering::Relaxed);
+    Ok(primary)
 }
 
 /// Opens the socket and logs in. After some refusals, a second login finds out whether the startup options are the cause.

@@ -1,11 +1,10 @@
 //! Identifies a primary by its cluster and timeline, and remembers the highest timeline of each cluster.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::client::SqlClient;
-use super::server::Server;
 
 /// A running primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,26 +16,6 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    /// Identifies the server of a new connection. `logical` says that it can decode the WAL.
-    pub(super) async fn at_login(
-        client: &SqlClient,
-        server: &Server,
-        logical: bool,
-    ) -> Result<Option<Self>, tokio_postgres::Error> {
-        if logical || server.hosts.len() > 1 {
-            return Self::read(client).await;
-        }
-        // Without a slot or a choice of hosts, the timeline only shows a running relay that its address has moved.
-        // A server that has refused the query is not asked again, because it would log an error at every login.
-        let (is_command, is_unreadable) = (server.on_slow_call.is_some(), &server.timelines.is_unreadable);
-        if is_command || is_unreadable.load(Ordering::Relaxed) {
-            return Ok(None);
-        }
-        let primary = Self::read(client).await?;
-        is_unreadable.store(primary.is_none(), Ordering::Relaxed);
-        Ok(primary)
-    }
-
     /// Returns `None` for a standby, and if the WAL functions are unavailable.
     pub(crate) async fn read(client: &SqlClient) -> Result<Option<Self>, tokio_postgres::Error> {
         let query = "
@@ -75,8 +54,8 @@ impl Primary {
 pub(crate) struct Timelines {
     /// The highest timeline seen for each system identifier. Clones share it.
     highest: Arc<Mutex<HashMap<i64, i32>>>,
-    /// Whether [`Primary::at_login`] has found the WAL functions unavailable. Clones share it.
-    is_unreadable: Arc<AtomicBool>,
+    /// Whether a login has found the WAL functions unavailable. Clones share it.
+    pub(super) is_unreadable: Arc<AtomicBool>,
     /// If set, only this cluster and timeline are accepted.
     pub(crate) pinned: Option<Primary>,
 }

@@ -9,6 +9,7 @@ mod handover;
 mod readiness;
 mod session;
 mod standby_probe;
+mod successor_search;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

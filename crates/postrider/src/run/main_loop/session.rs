@@ -5,7 +5,7 @@ use postrider_relay::quarantine::task::{TaskId, TaskResult};
 use postrider_relay::{Lsn, Relay};
 
 use super::MainLoop;
-use super::handover::SuccessorSearch;
+use super::successor_search::SuccessorSearch;
 use crate::run::maintenance::SessionTasks;
 use crate::run::marking::receipt_writer::{ReceiptWriter, Written};
 use crate::run::quarantine_worker::QuarantineWorker;

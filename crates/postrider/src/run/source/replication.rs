@@ -16,6 +16,7 @@ mod connect;
 mod fallback;
 mod memory;
 mod phase;
+mod protocol_choice;
 mod session;
 mod stall;
 mod unsendable;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::internal::{preflight, source};
-use postrider_postgres::{Admin, Error, Inspection, Reason};
+use postrider_postgres::{Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
 
 use super::memory::Memory;
 use super::phase::{Phase, Reading};
-use super::session::{SessionEnd, SlotSession};
+use super::session::{CheckResult, SessionEnd, SlotSession};
 use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{SourceEvent, log_new_warnings, warnings};
@@ -17,19 +17,6 @@ use crate::run::source::{SourceEvent, log_new_warnings, warnings};
 /// The session ends when nothing has been read and checks have failed for this long. Either the connection is dead, or
 /// the buffer is full and hides the keepalives of a server that is shutting down and waits for the relay to leave.
 const DEAD_AFTER: Duration = Duration::from_secs(8);
-
-/// The result of a check.
-pub(super) struct CheckResult {
-    /// The SQL connection, if it is still usable.
-    admin: Option<Admin>,
-    /// The check has signalled to `slot advance` that an unsendable transaction may be skipped.
-    allowed_skip: bool,
-    /// Whether the walsender is working. This is asked only while the stream is behind.
-    is_busy: Option<bool>,
-    /// The transactions that have caused a fallback had ended before the inspection.
-    have_awaited_ended: bool,
-    inspection: Result<Box<Inspection>, Error>,
-}
 
 impl SlotSession {
     /// Starts a check if the session is blocked, or if it is reading and not replacing its walsender.

@@ -1,7 +1,5 @@
 //! Falls back to protocol 1 and returns to streaming, without ending the session.
 
-mod choice;
-
 use std::time::Instant;
 
 use postrider_postgres::internal::source::{Obstacle, Protocol};
@@ -10,11 +8,10 @@ use tracing::{info, warn};
 
 use super::memory::Memory;
 use super::phase::Phase;
+use super::protocol_choice::Positions;
 use super::session::SlotSession;
 use super::stall::StallDetector;
 use crate::run::source::{Fence, SourceEvent};
-use choice::Positions;
-pub(super) use choice::ProtocolChoice;
 
 impl SlotSession {
     /// Call this when a session has begun.

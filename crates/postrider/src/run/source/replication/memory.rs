@@ -4,7 +4,7 @@ use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
 
-use super::fallback::ProtocolChoice;
+use super::protocol_choice::ProtocolChoice;
 use crate::config::Config;
 
 /// The state that a session updates, and that survives its end.

@@ -14,12 +14,11 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::internal::preflight::tables::Unlisted;
 use postrider_postgres::internal::setup;
 use postrider_postgres::internal::source::Replaced;
-use postrider_postgres::{Admin, AdvanceTo, BackfillReader, Error, RelayTarget, Server};
+use postrider_postgres::{Admin, AdvanceTo, BackfillReader, Error, Inspection, RelayTarget, Server};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
 use tokio::time::timeout;
 
 use super::Settings;
-use super::check::CheckResult;
 use super::memory::Memory;
 use super::phase::{Phase, Reading, Wakeup, wait_for_stream};
 use super::stall::StallDetector;
@@ -59,6 +58,19 @@ pub(super) struct SlotSession {
     /// Completes when another server has been promoted.
     pub(super) superseded: BoxFuture<'static, String>,
     pub(super) stall: StallDetector,
+}
+
+/// The result of a check.
+pub(super) struct CheckResult {
+    /// The SQL connection, if it is still usable.
+    pub(super) admin: Option<Admin>,
+    /// The check has signalled to `slot advance` that an unsendable transaction may be skipped.
+    pub(super) allowed_skip: bool,
+    /// Whether the walsender is working. This is asked only while the stream is behind.
+    pub(super) is_busy: Option<bool>,
+    /// The transactions that have caused a fallback had ended before the inspection.
+    pub(super) have_awaited_ended: bool,
+    pub(super) inspection: Result<Box<Inspection>, Error>,
 }
 
 /// Why a session cannot continue.

@@ -6,6 +6,8 @@
 //!
 //! WAL that was written without the publication needs no operator: the relay records a gap and skips it.
 
+mod blocked_session;
+
 use std::time::Duration;
 
 use postrider_postgres::internal::{setup, source};
@@ -14,12 +16,9 @@ use postrider_postgres::{
 };
 use postrider_relay::{Frame, Lsn};
 use tokio::time::timeout;
-use tracing::{error, info, warn};
+use tracing::warn;
 
-use super::memory::Memory;
-use super::phase::Phase;
-use super::session::SlotSession;
-use crate::run::source::{Fence, SourceEvent};
+use crate::run::source::SourceEvent;
 
 /// How long a check waits for the slot to advance. The server continues after that, and a later check sees the
 /// result.
@@ -158,53 +157,5 @@ impl Unblock {
         // If this fails, the connection is gone and the lock with it.
         source::unlock_slot(&lock_holder).await.ok();
         Ok(())
-    }
-}
-
-impl SlotSession {
-    pub(super) fn on_blocked(&mut self, memory: &Memory, unsendable: Unsendable) -> SourceEvent {
-        self.phase = Phase::Blocked(unsendable);
-        self.repeat_last_check(memory);
-        SourceEvent::FenceChanged(Fence::InactiveSlot)
-    }
-
-    /// Returns a value if a new session can start after the transaction. Call this only when nothing is outstanding.
-    pub(super) fn on_caught_up(&mut self, memory: &Memory) -> Option<Unblock> {
-        let Phase::Blocked(unsendable) = &mut self.phase else { return None };
-        let skip_now = unsendable.lacks_publication()
-            && unsendable.stage == Stage::SkipAllowed
-            && !unsendable.ack_pending;
-        if skip_now && self.admin.is_none() {
-            // A check is using the connection that holds the lock.
-            return None;
-        }
-        if unsendable.skipped || skip_now {
-            if skip_now {
-                info!("skipping the WAL that was written while the publication did not exist");
-            } else {
-                info!("the slot has been moved past the transaction that the server cannot send: resuming");
-            }
-            return Some(Unblock {
-                lock_holder: self.admin.take(),
-                skips_wal: unsendable.lacks_publication(),
-            });
-        }
-        match unsendable.stage {
-            Stage::Delivering => {
-                unsendable.stage = Stage::CaughtUp;
-                if self.running_check.is_none() {
-                    self.repeat_last_check(memory);
-                }
-            }
-            Stage::SkipAllowed if !unsendable.ack_pending => {
-                unsendable.stage = Stage::FixLogged;
-                error!(
-                    "the relay waits, and continues once you run the command below: failed to {}",
-                    unsendable.problem
-                );
-            }
-            _ => {}
-        }
-        None
     }
 }

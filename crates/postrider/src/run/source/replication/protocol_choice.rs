@@ -24,7 +24,7 @@ const RECENT_WAL: Duration = Duration::from_secs(60);
 const HELD_BYTES_MIN: usize = 64 << 10;
 
 /// The protocol for the next walsender. The choice outlives the sessions, so that a failed replacement still makes progress.
-pub(crate) struct ProtocolChoice {
+pub(super) struct ProtocolChoice {
     configured: Protocol,
     phase: Phase,
     stay: Duration,
@@ -61,7 +61,7 @@ pub(super) struct Positions {
 }
 
 impl ProtocolChoice {
-    pub(crate) fn of(config: &Config) -> Self {
+    pub(super) fn of(config: &Config) -> Self {
         let has_logical_messages = config.postgres.streaming && !config.outbox.message_prefix.is_empty();
         let configured = if config.postgres.streaming && !has_logical_messages {
             Protocol::Streaming { bytes_max: HELD_BYTES_MIN.max(config.limits.in_flight_bytes / 2) }
@@ -90,7 +90,7 @@ impl ProtocolChoice {
     }
 
     /// A new session reads the WAL again anyway, so it ends a stay.
-    pub(crate) fn for_new_session(&mut self, now: Instant) -> Protocol {
+    pub(super) fn for_new_session(&mut self, now: Instant) -> Protocol {
         if matches!(self.phase, Phase::Staying { .. }) {
             self.phase = Phase::Configured { returned_at: Some(now) };
         }
@@ -125,11 +125,11 @@ impl ProtocolChoice {
     }
 
     /// The transactions whose end the caller must report to [`Self::on_transactions_ended`].
-    pub(crate) fn awaited_transactions(&self) -> &[u32] {
+    pub(super) fn awaited_transactions(&self) -> &[u32] {
         if let Phase::Awaiting(transactions) = &self.phase { transactions } else { &[] }
     }
 
-    pub(crate) fn on_transactions_ended(&mut self) {
+    pub(super) fn on_transactions_ended(&mut self) {
         self.phase = Phase::Rereading { until: Lsn(u64::MAX) };
     }
 
