@@ -750,7 +750,7 @@ begin
     observed := postrider.observe_tables(relay, baseline, tables);
     -- A table must not be recorded as resumed while the relay that has the slot still passes over its rows.
     effective_mode := case when mode = 'record' and observed.resumed <> '{}' and relay.source = 'wal'
-        and postrider.is_slot_active(slot_name) then 'read' else mode end;
+        and postrider.has_active_reader(slot_name) then 'read' else mode end;
 
     comparison := postrider.compare_coverage(baseline.relations, observed.relations, observed.tables, observed.resumed,
         observed.still_captured, relay.checkpoint_xid, effective_mode);
@@ -837,13 +837,13 @@ end
 $$;
 comment on function postrider.observe_tables is 'Internal: returns the present state of a relay''s outbox tables.';
 
-create or replace function postrider.is_slot_active(slot text) returns boolean
+create or replace function postrider.has_active_reader(slot text) returns boolean
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 begin
     return exists (select from pg_replication_slots where slot_name = slot and active);
 end
 $$;
-comment on function postrider.is_slot_active is 'Internal: returns true if a session is reading the replication slot.';
+comment on function postrider.has_active_reader is 'Internal: returns true if a session is reading the replication slot.';
 
 -- "recorded" and "observed" are observations. observe_tables describes the next three parameters.
 create or replace function postrider.compare_coverage(recorded jsonb, observed jsonb, tables text[], resumed jsonb,
@@ -1050,7 +1050,7 @@ begin
     end if;
     -- Earlier releases know only "gaps". They would send a growing gap's rows with any recovery, and never start one by
     -- themselves while it is open. They therefore see it only while the slot is being read and there is nothing to recover.
-    if gaps = '[]' and growing_gaps <> '[]' and postrider.is_slot_active(relay.slot) then
+    if gaps = '[]' and growing_gaps <> '[]' and postrider.has_active_reader(relay.slot) then
         select jsonb_agg(g || '{"is_growing": true}') into gaps from jsonb_array_elements(growing_gaps) g;
     end if;
 
@@ -1282,7 +1282,7 @@ grant execute on function postrider.full_xid, postrider.observe_coverage, postri
     postrider.is_published, postrider.was_repacked, postrider.untrusted_code, postrider.require_trusted_code,
     postrider.position_origin, postrider.stored_position, postrider.store_position, postrider.find_table,
     postrider.table_tree, postrider.was_written, postrider.unread_gaps, postrider.review_unread_tables,
-    postrider.mark_unread_tables, postrider.coverage_baseline, postrider.observe_tables, postrider.is_slot_active,
+    postrider.mark_unread_tables, postrider.coverage_baseline, postrider.observe_tables, postrider.has_active_reader,
     postrider.compare_coverage, postrider.find_gaps, postrider.coverage_outcome, postrider.is_record_outdated,
     postrider.store_coverage, postrider.report_coverage, postrider.named_gaps, postrider.other_exclusions,
     postrider.observe_still_captured, postrider.as_polling_gaps, postrider.keep_leased_names to public;
