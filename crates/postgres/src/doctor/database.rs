@@ -156,7 +156,9 @@ async fn damaged_sequence(admin: &Admin) -> Result<Option<Finding>, Error> {
         if !admin.exists(EXAMINE_POLLING, Operation::Poll, &format!("select from {sequence}"), &[]).await? {
             let what = format!("the unlogged sequence {sequence} is damaged");
             let why = "the application's commits with events fail; the fix replaces it and keeps all pending events";
-            return Ok(Some(Finding::error(FindingCode::NotDurable, what, why).fix("postrider init")));
+            return Ok(Some(
+                Finding::error(FindingCode::Stop(Reason::NoSchema), what, why).fix("postrider init"),
+            ));
         }
     }
     Ok(None)

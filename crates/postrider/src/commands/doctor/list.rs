@@ -93,7 +93,7 @@ findings! {
     "`alter system set wal_level` or the cloud provider's parameter, and a restart. If there is no slot, also \
      `postrider init`."
 15 NoSchema "schema_missing" "error" [FindingCode::Stop(Reason::NoSchema)]
-    "The schema `postrider`, or a table or column in it, is missing. As a warning: its objects or their privileges were changed."
+    "The schema `postrider`, or a table or column in it, is missing, or a sequence is damaged. As a warning: its objects or their privileges were changed."
     "`postrider init`"
 16 NoTable "outbox_missing" "error" [FindingCode::Stop(Reason::NoTable)]
     "An outbox table does not exist."
@@ -183,8 +183,8 @@ findings! {
     "Every walsender of the server is in use. It is only a warning while the relay has one."
     "`alter system set max_wal_senders`, and a restart"
 43 NotDurable "not_durable" "warning" [FindingCode::NotDurable]
-    "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged, or a sequence is damaged."
-    "`alter system set`, `alter table … set logged`, `postrider init`"
+    "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged."
+    "`alter system set`, `alter table … set logged`"
 44 OpenTransaction "open_transaction" "warning" [FindingCode::OpenTransaction | FindingCode::Stop(Reason::OpenTransactions)]
     "A writing transaction has been open for over a minute, which retains WAL."
     "Identify the session, then `select pg_terminate_backend`"
