@@ -550,6 +550,9 @@ fn configure(program: Program, setup: &Setup, name: RelayName) -> Program {
     if setup.has(Feature::AutoRetry) {
         settings.push(("quarantine.auto_retry", "true"));
     }
+    if setup.has(Feature::Properties) {
+        settings.extend([("message.reply_to", "reply.{id}"), ("message.content_encoding", "identity")]);
+    }
     let program = own_table::with_settings(program, Settings::at_start(setup), name);
     settings.into_iter().fold(program, |program, (key, value)| program.set(key, value))
 }

@@ -104,6 +104,7 @@ fn setups() -> impl Strategy<Value = Setup> {
             Feature::Spilling
             | Feature::Filter
             | Feature::AutoRetry
+            | Feature::Properties
             | Feature::MarkStatus
             | Feature::NoKey => 5,
             Feature::TwoRelays

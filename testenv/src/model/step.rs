@@ -80,6 +80,8 @@ words! {
         AutoRetry = "auto-retry",
         /// Whenever a relay runs, a standby relay runs beside it.
         Standby = "standby",
+        /// `message.reply_to` and `message.content_encoding` are set.
+        Properties = "properties",
         /// The first relay sets a timestamp. This and the following features need [`Table::Own`].
         MarkTime = "mark-time",
         MarkFlag = "mark-flag",
@@ -461,7 +463,7 @@ impl Setup {
             Feature::Spilling => self.scope != Scope::Halt,
             // Under the other scopes, a route that fails quarantines nothing.
             Feature::AutoRetry => matches!(self.scope, Scope::Key | Scope::Event),
-            Feature::Unordered | Feature::TwoRelays | Feature::Standby => true,
+            Feature::Unordered | Feature::TwoRelays | Feature::Standby | Feature::Properties => true,
         }
     }
 }

@@ -11,10 +11,10 @@ use tokio::time::{Duration, Instant, sleep};
 use super::database::{self, OPERATOR};
 use super::queues::{PROBE, Queues};
 use super::{Deployment, Driver, Listed};
-use crate::consumer::Position;
+use crate::consumer::{Delivery, Position};
 use crate::model::lifecycle::State;
 use crate::model::reference::{EventId, Item, Message, Model, Process, Relay};
-use crate::model::step::{Feature, RelayName, Route};
+use crate::model::step::{Feature, RelayName, Route, Setup};
 use crate::oracle::Slot;
 
 /// The pause before the commands are run again, which costs far more than reading the queues and the table.
@@ -97,14 +97,14 @@ impl Driver<'_> {
             for process in deployment.process.iter_mut().chain(&mut deployment.standby) {
                 ensure!(process.is_running()?, "it has exited");
             }
-            deployment.receive(events, &mut received).await?;
+            deployment.receive(&self.setup, events, &mut received).await?;
             keep_possible(&mut outcomes, |model| deployment.awaited(model.relay(name), &received).map(drop))?;
             let (mut printed, mut differences) = (Printed::default(), Vec::new());
             for model in &outcomes {
                 differences.push(self.difference(name, model, events, &received, &mut printed).await?);
             }
             let (deployment, count) = (&mut self.deployments[name as usize], received.messages.len());
-            deployment.receive(events, &mut received).await?;
+            deployment.receive(&self.setup, events, &mut received).await?;
             if received.messages.len() > count {
                 continue;
             }
@@ -253,11 +253,25 @@ impl Driver<'_> {
     }
 }
 
+/// A message has the configured properties, whether it was sent at once, stored first or replayed.
+fn check_properties(setup: &Setup, delivery: &Delivery) -> Result<()> {
+    let (id, properties) = (delivery.message_id(), &delivery.properties);
+    let reply_to = format!("reply.{id}");
+    let expected = setup.has(Feature::Properties).then_some((reply_to.as_str(), "identity")).unzip();
+    let actual = (properties.reply_to.as_deref(), properties.content_encoding.as_deref());
+    ensure!(
+        actual == expected,
+        "{id} has the reply_to and content_encoding {actual:?} instead of {expected:?}"
+    );
+    Ok(())
+}
+
 impl Deployment {
     /// Empties the queues.
-    async fn receive(&mut self, events: &Events, received: &mut Received) -> Result<()> {
+    async fn receive(&mut self, setup: &Setup, events: &Events, received: &mut Received) -> Result<()> {
         for queue in Queues::all() {
             while let Some(delivery) = self.queues.take(queue).await? {
+                check_properties(setup, &delivery)?;
                 let id = delivery.message_id();
                 if queue == PROBE {
                     received.probes.push((id.to_owned(), delivery.position()));
