@@ -94,6 +94,8 @@ async fn marking_reads_only_the_rows_of_its_events_and_ignores_open_transactions
             Ok((env.text(sessions).await? == "0").then_some(()))
         })
         .await?;
+        // PostgreSQL 14 shows statistics that are up to 500 ms old.
+        env.execute("select pg_sleep(1) where current_setting('server_version_num')::int < 150000").await?;
         let read =
             "select (seq_tup_read + idx_tup_fetch)::text from pg_stat_user_tables where relname = 'events'";
         anyhow::Ok(env.text(read).await?.parse::<u64>()?)
