@@ -35,6 +35,7 @@
 //! - A small `Bytes` slice keeps its whole read buffer alive, so messages copy their data out of the frame.
 
 pub(crate) mod backfill;
+mod copied_slot;
 pub(crate) mod failover;
 pub mod handover;
 pub(crate) mod polling;
@@ -48,6 +49,7 @@ pub(crate) use backfill::{backfill_slot, capture_rows, create_slot_with_backfill
 pub use backfill::{
     count_backfill, finish_backfill, has_started_backfill, is_backfill_order_approximate, measure_backfill,
 };
+pub use copied_slot::wait_for_decoding;
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;

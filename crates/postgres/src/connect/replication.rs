@@ -65,6 +65,23 @@ impl ReplicationConnection {
         self.read_result().await
     }
 
+    /// Runs an SQL statement, passes the body of each notice to `on_notice`, and closes the connection.
+    pub(crate) async fn read_notices(
+        mut self,
+        statement: &str,
+        mut on_notice: impl FnMut(&[u8]),
+    ) -> Result<(), WireError> {
+        write_query(&mut self.socket, statement).await?;
+        loop {
+            let message = self.reader.read_with_notices(&mut self.socket).await?;
+            match message.tag {
+                b'N' => on_notice(&message.payload),
+                b'Z' => return Ok(()),
+                _ => {}
+            }
+        }
+    }
+
     /// Runs `START_REPLICATION`, and returns the socket once the server has begun to stream.
     pub(crate) async fn start_replication(mut self, command: &str) -> Result<Socket, WireError> {
         write_query(&mut self.socket, command).await?;

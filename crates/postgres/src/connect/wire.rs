@@ -81,24 +81,31 @@ impl Reader {
         stream: &mut (impl AsyncRead + Unpin),
     ) -> Result<BackendMessage, WireError> {
         loop {
-            // A reused `MessageReader` would keep the buffer of the largest row for the rest of the session.
-            let mut reader = MessageReader::with_capacity(0).with_max_message_size(self.length_max);
-            let message = reader.read(stream).await?;
-            match message.tag {
-                b'E' => {
-                    let ErrorFields { code, message, .. } = ErrorFields::parse(&message.payload);
-                    let (code, message) = (code.unwrap_or_default(), message.unwrap_or_default());
-                    return Err(WireError::Server { code, message });
-                }
-                // Sessions set `client_min_messages` to `warning`, so every `NoticeResponse` is worth logging.
-                b'N' => {
-                    if let Some(warning) = self.new_warning(&message.payload, Instant::now()) {
-                        tracing::warn!("PostgreSQL warns on the replication connection: {warning}");
-                    }
-                }
-                _ => return Ok(message),
+            let message = self.read_with_notices(stream).await?;
+            if message.tag != b'N' {
+                return Ok(message);
+            }
+            // Sessions set `client_min_messages` to `warning`, so every `NoticeResponse` is worth logging.
+            if let Some(warning) = self.new_warning(&message.payload, Instant::now()) {
+                tracing::warn!("PostgreSQL warns on the replication connection: {warning}");
             }
         }
+    }
+
+    /// Like [`Self::read`], but returns a notice instead of logging it.
+    pub(crate) async fn read_with_notices(
+        &self,
+        stream: &mut (impl AsyncRead + Unpin),
+    ) -> Result<BackendMessage, WireError> {
+        // A reused `MessageReader` would keep the buffer of the largest row for the rest of the session.
+        let mut reader = MessageReader::with_capacity(0).with_max_message_size(self.length_max);
+        let message = reader.read(stream).await?;
+        if message.tag == b'E' {
+            let ErrorFields { code, message, .. } = ErrorFields::parse(&message.payload);
+            let (code, message) = (code.unwrap_or_default(), message.unwrap_or_default());
+            return Err(WireError::Server { code, message });
+        }
+        Ok(message)
     }
 
     /// Returns the text of a notice, unless it repeats one that was just logged.
@@ -112,6 +119,11 @@ impl Reader {
         }
         Some(&self.last_warning.insert((text, now)).0)
     }
+}
+
+/// Returns the field of a `NoticeResponse` with this type byte. A missing field is empty.
+pub(crate) fn notice_field(notice: &[u8], kind: u8) -> &[u8] {
+    notice.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(&[kind])).unwrap_or_default()
 }
 
 /// Sends the message that `encode` produces.

@@ -73,6 +73,9 @@ pub async fn repair(
     if let Some(pid) = inspection.slot_holder() {
         return Err(Error::Standby { pid: Some(pid) });
     }
+    if recovery.slot == SlotRepair::Keep {
+        Box::pin(source::wait_for_decoding(admin, target, &inspection, None)).await?;
+    }
     // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
     if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
         preflight::record_slot_gap(admin, target.slot(), "true").await?;

@@ -26,6 +26,7 @@ use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::selection::DeliveredBefore;
+use crate::source::failover::Continuity;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
@@ -64,6 +65,14 @@ pub async fn switch_to_polling(
         Some(Backfill { columns: target.mapping().clone(), delivered })
     } else {
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
+        // A slot that skips its pending events would look as if it had none.
+        let delivered = inspection.stored_delivered_lsn();
+        if Box::pin(source::wait_for_decoding(admin, target, inspection, delivered)).await? {
+            if !source::adopt_slot(admin, target, inspection, Continuity::Gap).await? {
+                return Err(Error::outage(SWITCH, "the slot has changed meanwhile"));
+            }
+            preflight::inspect(admin, target).await?.check_no_gap(target)?;
+        }
         None
     };
     let observer = &admin.second_connection().await?;

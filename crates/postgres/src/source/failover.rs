@@ -3,7 +3,7 @@
 //!
 //! On a promoted server, the rule is `confirmed_flush_lsn <= min(last position known delivered, switch point)`. Neither
 //! the slot's `synced` flag nor a position before the switch point is enough, because the slot may have been created or
-//! advanced past events that no relay has read.
+//! advanced past events that no relay has read. The slot must also be able to decode from there, which `copied_slot` checks.
 
 use std::time::Duration;
 

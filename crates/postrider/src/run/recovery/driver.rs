@@ -353,12 +353,16 @@ impl Run<'_> {
             Some(continuity) => continuity,
             None => source::assess_slot(self.admin, self.target, inspection).await?,
         };
+        let delivered = if let Continuity::Proven(delivered) = continuity { Some(delivered) } else { None };
+        let may_skip =
+            Box::pin(source::wait_for_decoding(self.admin, self.target, inspection, delivered)).await?;
+        let continuity = if may_skip { Continuity::Gap } else { continuity };
         if !source::adopt_slot(self.admin, self.target, inspection, continuity).await? {
             let slot = self.target.slot();
             return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));
         }
         let timeline = inspection.timeline;
-        match (seen.continuity, problem) {
+        match (seen.continuity.and(Some(continuity)), problem) {
             (Some(Continuity::Gap), _) => {
                 warn!(timeline, "the server was promoted and its slot may skip events: recorded a gap");
             }

@@ -5,6 +5,7 @@ mod auto_recovery;
 mod cluster;
 mod copies;
 mod fleet;
+mod missing_snapshot;
 mod promotion;
 mod resume;
 mod standby_settings;

@@ -1,0 +1,78 @@
+//! A slot that was copied without its snapshot skips transactions, although its position is right.
+
+use anyhow::Result;
+use testenv::relay::Relay;
+use testenv::{LIMIT, PostgresOptions, Stop};
+
+use super::cluster::Cluster;
+
+/// Copies the slot while a transaction is open at its `restart_lsn`. The copy decodes nothing until that has ended. The
+/// transaction is prepared, so that it can outlast a promotion.
+async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
+    let mut cluster = Cluster::with_standby(test, PostgresOptions::default()).await?;
+    for node in cluster.nodes.iter_mut().rev() {
+        node.configure(&[("max_prepared_transactions", "20")])?;
+        node.restart(Stop::Fast).await?;
+    }
+    let relay = cluster.start_relay().await?;
+    let (open, sql) = (cluster.sql(0).await?, cluster.sql(0).await?);
+    open.batch_execute("begin; select pg_current_xact_id()").await?;
+    cluster.deliver(&relay).await?;
+    let has_moved = "select restart_lsn >= $1 from pg_replication_slots where slot_type = 'logical'";
+    let start = cluster.wal_end().await?;
+    testenv::eventually("restart_lsn to advance", LIMIT, async || {
+        cluster.execute("checkpoint").await?;
+        cluster.deliver(&relay).await?;
+        Ok(sql.query_one(has_moved, &[&start]).await?.get::<_, bool>(0).then_some(()))
+    })
+    .await?;
+    open.batch_execute("prepare transaction 'open'").await?;
+    cluster.copy_slot(1).await?;
+    Ok((cluster, relay))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gap_covers_everything_until_the_snapshot_is_complete() -> Result<()> {
+    let (mut cluster, mut relay) = copy_during_a_transaction("no_snapshot").await?;
+    cluster.kill_relay(&mut relay).await?;
+    cluster.write().await?;
+    cluster.fail_over(1, Stop::Immediate).await?;
+    let mut relay = cluster.program().run()?;
+    cluster
+        .wait_until(1, "select bool_or(not granted) from pg_locks where locktype = 'transactionid'")
+        .await?;
+    cluster.write().await?;
+    cluster.execute("commit prepared 'open'").await?;
+    relay.wait_log("recorded a gap", LIMIT).await?;
+    relay.terminate(LIMIT).await?;
+    cluster.admin().expect(&["recover"]).await?;
+    cluster.deliver(&cluster.start_relay().await?).await?;
+    cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn there_is_no_gap_if_all_skipped_events_were_delivered() -> Result<()> {
+    let (mut cluster, relay) = copy_during_a_transaction("late_snapshot").await?;
+    cluster.execute("commit prepared 'open'").await?;
+    // Each checkpoint logs the running transactions, and completes at least one of the snapshot's two remaining stages.
+    for _ in 0..2 {
+        cluster.execute("checkpoint").await?;
+        cluster.deliver(&relay).await?;
+    }
+    cluster.fail_over(1, Stop::Immediate).await?;
+    let end = cluster.deliver(&relay).await?;
+    cluster.verify(end).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_to_polling_asks_for_a_recovery_first() -> Result<()> {
+    let (mut cluster, mut relay) = copy_during_a_transaction("snapshot_switch").await?;
+    cluster.kill_relay(&mut relay).await?;
+    cluster.write().await?;
+    cluster.execute("commit prepared 'open'").await?;
+    cluster.fail_over(1, Stop::Immediate).await?;
+    let refused = cluster.admin().output(&["init", "--source", "polling"]).await?;
+    assert!(refused.stderr.contains("postrider recover"), "{refused}");
+    cluster.admin().expect(&["recover"]).await?;
+    cluster.verify_recovered().await.map(drop)
+}
