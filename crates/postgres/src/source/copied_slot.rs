@@ -23,13 +23,13 @@ const WHAT: &str = "check where the promoted server's slot starts decoding";
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// Each peek at an incomplete snapshot makes the server log its running transactions. This gives it time to flush that record.
 const PEEK_PAUSE: Duration = Duration::from_millis(250);
-/// The SQLSTATE classes of errors that another attempt may not have.
+/// The SQLSTATE classes of transient errors.
 const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
 
 /// The state of the decoder's snapshot at the end of a peek.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Snapshot {
-    /// The server has said nothing about it.
+    /// The server has sent no notice about the snapshot, or decoding has failed.
     Unknown,
     /// Transactions that commit at this point are skipped.
     Incomplete,
@@ -64,7 +64,7 @@ pub async fn wait_for_decoding(
         return Ok(false);
     };
     let check = async {
-        // The first record nearly always decides, which saves decoding the rest twice.
+        // The snapshot is usually consistent at the first WAL record, so the remaining WAL need not be decoded here.
         if peek(admin, target, "restart_lsn + 1").await? == Snapshot::Consistent {
             return Ok(false);
         }
@@ -101,7 +101,7 @@ async fn peek(admin: &Admin, target: &RelayTarget, end: &str) -> Result<Snapshot
     let connection = login.map_err(|_| WireError::connection("no answer in time"))??;
     let mut snapshot = Snapshot::Unknown;
     match connection.read_notices(&statement, |notice| snapshot = snapshot.after(notice)).await {
-        // The stream meets a lasting error too, such as missing WAL, and reports it with its fix.
+        // A permanent error, such as missing WAL, usually also occurs when streaming starts, and is diagnosed there.
         Err(WireError::Server { code, message })
             if !TRANSIENT_CLASSES.iter().any(|class| code.starts_with(class)) =>
         {
