@@ -19,6 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::install::binaries;
 use crate::install::versions::{self, Versions};
 use crate::process::account::Account;
 use crate::process::port::Port;
@@ -242,8 +243,8 @@ impl RabbitMq {
         }
         let log =
             fs::OpenOptions::new().create(true).append(true).open(self.log_path()).context("open the log")?;
-        let mut command = self.program(&self.bin.join("rabbitmq-server"))?;
-        command.stdout(log.try_clone().context("share the log")?).stderr(log).process_group(0);
+        let mut command = self.server_command()?;
+        command.stdout(log.try_clone().context("share the log")?).stderr(log);
         let node = command.spawn().context("start rabbitmq-server")?;
         self.work_dir.guard.watch("KILL", -node.id().cast_signed())?;
         self.node = Some(node);
@@ -317,9 +318,9 @@ impl RabbitMq {
         self.work_dir.guard.unwatch()
     }
 
-    fn program(&self, program: &Path) -> Result<Command> {
+    fn server_command(&self) -> Result<Command> {
         let folder = self.work_dir.folder();
-        let mut command = Command::new(program);
+        let mut command = in_own_session(&self.bin.join("rabbitmq-server"));
         self.tool.environment(&mut command);
         command
             .env("ERL_CRASH_DUMP_SECONDS", "0")
@@ -381,12 +382,30 @@ impl RabbitMq {
 
 impl Drop for RabbitMq {
     fn drop(&mut self) {
-        self.work_dir.guard.release();
         if let Some(mut node) = self.node.take() {
+            // The watchdog kills the process group, which does not exist until `setsid` has run.
+            let _ = node.kill();
+            self.work_dir.guard.release();
             // Reap the process, or the watchdog would keep waiting for the zombie.
             let _ = node.wait();
         }
     }
+}
+
+/// A command that runs `program` as the leader of a process group, and of a session if `setsid` is installed.
+///
+/// Linux divides CPU time among sessions first (see "autogroup" in sched(7)), and each PostgreSQL process has its own.
+/// A node that shares one session with all tests, relays and compilers can need minutes to boot on a busy machine.
+fn in_own_session(program: &Path) -> Command {
+    let has_setsid = binaries::on_path("setsid");
+    let mut command = Command::new(if has_setsid { Path::new("setsid") } else { program });
+    if has_setsid {
+        // `setsid` keeps its process id only if it does not already lead a group.
+        command.arg(program);
+    } else {
+        command.process_group(0);
+    }
+    command
 }
 
 /// Generates an Erlang cookie, the shared secret of nodes and tools.
