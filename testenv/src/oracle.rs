@@ -77,7 +77,7 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
         verdict.altered.extend(positions.check(event, delivery));
         if let Some(first) = first {
             verdict.duplicates += 1;
-            verdict.altered.extend(copy_differences(event, first, delivery));
+            verdict.altered.extend(copy_differences(truth, event, first, delivery));
             verdict.forbidden.extend(floor.forbids(
                 event,
                 delivery,
@@ -142,13 +142,13 @@ impl DuplicateFloor<'_> {
     }
 }
 
-/// Checks that a duplicate has the same body and position as the first delivery.
-fn copy_differences(event: &Event, first: &Delivery, copy: &Delivery) -> Vec<Violation> {
+/// Checks that a duplicate has the same body as the first delivery, and the same position unless there was a recovery.
+fn copy_differences(truth: &Truth, event: &Event, first: &Delivery, copy: &Delivery) -> Vec<Violation> {
     let mut differences = Vec::new();
     if first.body != copy.body {
         differences.push(Violation::new(event, "a duplicate has a different body"));
     }
-    if first.position() != copy.position() {
+    if first.position() != copy.position() && !truth.recovered {
         let positions = [first, copy].map(|d| d.text("postrider_position").unwrap_or("none").to_owned());
         differences.push(Violation::new(
             event,

@@ -22,6 +22,7 @@ pub struct Truth {
     pub(super) schedule: Schedule,
     attempted: u64,
     pub(super) polled: bool,
+    pub(super) recovered: bool,
 }
 
 /// One committed event, as the ledger or the outbox has it.
@@ -137,6 +138,15 @@ impl Truth {
     #[must_use]
     pub fn polled(self) -> Self {
         Self { polled: true, ..self }
+    }
+
+    /// Declares that a recovery has sent some events from the outbox table, which gives them new positions.
+    #[must_use]
+    pub fn recovered(mut self) -> Self {
+        for event in self.events.values_mut() {
+            event.place = None;
+        }
+        Self { recovered: true, polled: false, ..self }
     }
 
     /// Removes the events in `deliveries`, leaving those that have yet to arrive.

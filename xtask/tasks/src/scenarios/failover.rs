@@ -74,6 +74,9 @@ async fn verify(fixture: &mut Fixture) -> Result<()> {
         let lost: Vec<_> = commits.iter().filter(|id| !surviving.contains(id.as_str())).collect();
         ensure!(lost.is_empty(), "keep the events of synchronous commits: a failover has lost {lost:?}");
     }
+    let recoveries = fixture.recoveries();
+    println!("{recoveries} automatic recoveries");
+    let truth = if recoveries > 0 { truth.recovered() } else { truth };
     // A standby's copy of the slot lags behind the primary's, so acknowledged events may be sent again.
     let mut verdict = judge(&truth, &deliveries, &[Fault { arrived: 0, persisted: 0.into() }]);
     let lost_commits = verdict.ghosts.len();

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 
 use anyhow::{Context as _, Result, ensure};
 use testenv::consumer::{Delivery, drain};
-use testenv::oracle::{Event, Fault, Slot, Truth, Verdict, judge};
+use testenv::oracle::{Fault, Slot, Truth, Verdict, judge};
 use testenv::relay::{Program, Relay};
 use testenv::writer::Backlog;
 use testenv::{LIMIT, Postgres, PostgresOptions, Scope, Source, Sql, Stop, eventually};
@@ -219,16 +219,8 @@ impl Cluster {
 
     /// Like [`Self::verify`] after a recovery, which resends events under new positions.
     pub(super) async fn verify_recovered(&self) -> Result<Verdict> {
-        let mut deliveries = drain(&self.env.queue).await?;
-        let all = deliveries.len();
-        let mut seen = std::collections::HashSet::new();
-        deliveries.retain(|delivery| seen.insert(delivery.message_id().to_owned()));
-        let mut truth = Truth::default();
-        for event in self.truth().await?.events() {
-            truth.add(Event { place: None, ..event.clone() })?;
-        }
-        let verdict = self.judge(&truth, &deliveries, 0.into()).await?;
-        Ok(Verdict { duplicates: all - deliveries.len(), ..verdict })
+        let deliveries = drain(&self.env.queue).await?;
+        self.judge(&self.truth().await?.recovered(), &deliveries, 0.into()).await
     }
 
     async fn truth(&self) -> Result<Truth> {

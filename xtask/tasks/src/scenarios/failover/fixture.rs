@@ -155,6 +155,12 @@ impl Fixture {
         Ok(std::mem::take(&mut self.deliveries))
     }
 
+    /// The number of automatic recoveries. A node needs one if it is promoted soon after Patroni has copied its slot.
+    pub(super) fn recoveries(&self) -> usize {
+        let lines = self.killed_relays.iter().chain(&self.relays).flat_map(Relay::log);
+        lines.filter(|line| line.contains("recovering automatically")).count()
+    }
+
     /// Replaces `directory` with the logs of all relays and servers.
     pub(super) fn save_logs(&self, directory: &Path) -> Result<()> {
         if directory.exists() {
