@@ -23,6 +23,8 @@ use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
 const WRITERS_POLL: Duration = Duration::from_millis(100);
+/// The time for checking a promoted slot, in addition to the wait for open transactions.
+const DECODING_GRACE: Duration = Duration::from_secs(10);
 
 /// What needs to be recovered, and how.
 #[derive(Clone, Debug)]
@@ -74,7 +76,11 @@ pub async fn repair(
         return Err(Error::Standby { pid: Some(pid) });
     }
     if recovery.slot == SlotRepair::Keep {
-        Box::pin(source::wait_for_decoding(admin, target, &inspection, None)).await?;
+        let decoding = Box::pin(source::wait_for_decoding(admin, target, &inspection, None));
+        tokio::time::timeout(options.wait.saturating_add(DECODING_GRACE), decoding).await.map_err(|_| {
+            let why = "the server needs open transactions to end before it has a snapshot; end them, or raise --wait";
+            FatalProblem::new(Reason::OpenTransactions, "the slot does not decode yet", why).fix(RECOVER)
+        })??;
     }
     // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
     if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {

@@ -15,6 +15,7 @@ use crate::connect::sqlstate;
 use crate::connect::wire::{WireError, notice_field};
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
+use crate::preflight::require_direct_connection;
 use crate::sql::quote::{double_quoted, literal};
 use crate::sql::target::RelayTarget;
 
@@ -23,6 +24,9 @@ const WHAT: &str = "check where the promoted server's slot starts decoding";
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// Each peek at an incomplete snapshot makes the server log its running transactions. This gives it time to flush that record.
 const PEEK_PAUSE: Duration = Duration::from_millis(250);
+/// How long one peek waits for an open transaction. It holds the slot meanwhile, even if its client has exited.
+const LOCK_TIMEOUT: &str = "3s";
+const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// The SQLSTATE classes of transient errors.
 const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
 
@@ -63,17 +67,20 @@ pub async fn wait_for_decoding(
     else {
         return Ok(false);
     };
+    require_direct_connection(admin).await?;
     let check = async {
         // The snapshot is usually consistent at the first WAL record, so the remaining WAL need not be decoded here.
         if peek(admin, target, "restart_lsn + 1").await? == Snapshot::Consistent {
             return Ok(false);
         }
-        let snapshot = peek(admin, target, &format!("'{delivered}'")).await?;
+        // The first record that causes a notice can start exactly at `delivered`.
+        let snapshot = peek(admin, target, &format!("'{delivered}'::pg_lsn + 1")).await?;
         if matches!(snapshot, Snapshot::Consistent | Snapshot::Unknown) {
             return Ok(false);
         }
         tracing::info!(
-            "the slot was copied without its snapshot: waiting until the server has built another"
+            "the slot was copied without its snapshot: waiting until the server has built another, which requires open \
+             transactions to end (see pg_stat_activity and pg_prepared_xacts)"
         );
         while peek(admin, target, "null").await? == Snapshot::Incomplete {
             sleep(PEEK_PAUSE).await;
@@ -89,7 +96,7 @@ async fn peek(admin: &Admin, target: &RelayTarget, end: &str) -> Result<Snapshot
     // PostgreSQL keeps a slot that it has synchronized itself only if that has a consistent snapshot. A peek at any other
     // failover slot would wait for `synchronized_standby_slots`, which often names a missing slot after a promotion.
     let statement = format!(
-        "set client_min_messages = debug1;
+        "set client_min_messages = debug1; set lock_timeout = '{LOCK_TIMEOUT}';
          select (select count(*) from pg_logical_slot_peek_binary_changes(slot_name, {end}, 1,
            'proto_version', '1', 'publication_names', {}))
          from pg_replication_slots s where slot_name = {} and (to_jsonb(s) ->> 'synced' = 'true'
@@ -101,12 +108,21 @@ async fn peek(admin: &Admin, target: &RelayTarget, end: &str) -> Result<Snapshot
     let connection = login.map_err(|_| WireError::connection("no answer in time"))??;
     let mut snapshot = Snapshot::Unknown;
     match connection.read_notices(&statement, |notice| snapshot = snapshot.after(notice)).await {
+        // The result is known. Only returning the changes has failed, for example because of `temp_file_limit`.
+        Err(WireError::Server { .. }) if matches!(snapshot, Snapshot::Consistent | Snapshot::LoadedLate) => {
+            Ok(snapshot)
+        }
+        Err(WireError::Server { code, .. })
+            if code == LOCK_NOT_AVAILABLE && snapshot == Snapshot::Incomplete =>
+        {
+            Ok(snapshot)
+        }
         // A permanent error, such as missing WAL, usually also occurs when streaming starts, and is diagnosed there.
         Err(WireError::Server { code, message })
             if !TRANSIENT_CLASSES.iter().any(|class| code.starts_with(class)) =>
         {
             tracing::warn!("failed to {WHAT}: {message} (SQLSTATE {code})");
-            Ok(if snapshot == Snapshot::Incomplete { Snapshot::Unknown } else { snapshot })
+            Ok(Snapshot::Unknown)
         }
         result => result.map(|()| snapshot),
     }

@@ -103,6 +103,11 @@ fn report_healthy(
     has_resumed: bool,
 ) -> anyhow::Result<ExitCode> {
     tables::check_all_are_read(inspection, target).map_err(Error::from)?;
+    if matches!(inspection.source(), SourceFacts::Wal(_)) && inspection.awaits_adoption(target) {
+        notice(
+            "the server was promoted: postrider run checks whether the slot has its snapshot, and may record a gap",
+        );
+    }
     let healthy = format!("{} is healthy: there is nothing to recover\n", inspection.source_name(target));
     print(if has_resumed { "next: postrider run\n" } else { &healthy })?;
     Ok(ExitCode::SUCCESS)

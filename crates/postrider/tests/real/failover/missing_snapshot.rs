@@ -6,6 +6,8 @@ use testenv::{LIMIT, PostgresOptions, Stop};
 
 use super::cluster::Cluster;
 
+const DECODER_WAITS: &str = "select bool_or(not granted) from pg_locks where locktype = 'transactionid'";
+
 /// Copies the slot while a transaction is open at its `restart_lsn`. The copy decodes nothing until that has ended. The
 /// transaction is prepared, so that it can outlast a promotion.
 async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
@@ -31,18 +33,27 @@ async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
     Ok((cluster, relay))
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_gap_covers_everything_until_the_snapshot_is_complete() -> Result<()> {
-    let (mut cluster, mut relay) = copy_during_a_transaction("no_snapshot").await?;
+/// Promotes the standby while the transaction is open and events are pending.
+async fn promote_during_a_transaction(test: &str) -> Result<Cluster> {
+    let (mut cluster, mut relay) = copy_during_a_transaction(test).await?;
     cluster.kill_relay(&mut relay).await?;
     cluster.write().await?;
     cluster.fail_over(1, Stop::Immediate).await?;
-    let mut relay = cluster.program().run()?;
-    cluster
-        .wait_until(1, "select bool_or(not granted) from pg_locks where locktype = 'transactionid'")
-        .await?;
+    Ok(cluster)
+}
+
+/// Waits until the decoder waits for the transaction, writes events that it skips, and ends the transaction.
+async fn write_while_the_decoder_waits(cluster: &Cluster) -> Result<()> {
+    cluster.wait_until(1, DECODER_WAITS).await?;
     cluster.write().await?;
-    cluster.execute("commit prepared 'open'").await?;
+    cluster.execute("commit prepared 'open'").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gap_covers_everything_until_the_snapshot_is_complete() -> Result<()> {
+    let cluster = promote_during_a_transaction("no_snapshot").await?;
+    let mut relay = cluster.program().run()?;
+    write_while_the_decoder_waits(&cluster).await?;
     relay.wait_log("recorded a gap", LIMIT).await?;
     relay.terminate(LIMIT).await?;
     cluster.admin().expect(&["recover"]).await?;
@@ -74,5 +85,40 @@ async fn a_switch_to_polling_asks_for_a_recovery_first() -> Result<()> {
     let refused = cluster.admin().output(&["init", "--source", "polling"]).await?;
     assert!(refused.stderr.contains("postrider recover"), "{refused}");
     cluster.admin().expect(&["recover"]).await?;
+    cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_automatic_recovery_sends_the_skipped_events() -> Result<()> {
+    let mut cluster = promote_during_a_transaction("snapshot_auto").await?;
+    cluster.env.set("recover.auto", "true");
+    // A relay that is killed while it waits does not leave the slot occupied.
+    let mut killed = cluster.program().run()?;
+    killed.wait_log("pg_prepared_xacts", LIMIT).await?;
+    cluster.wait_until(1, DECODER_WAITS).await?;
+    cluster.kill_relay(&mut killed).await?;
+
+    let mut relay = cluster.program().run()?;
+    write_while_the_decoder_waits(&cluster).await?;
+    relay.wait_log("recovering automatically", LIMIT).await?;
+    relay.wait_ready(LIMIT).await?;
+    cluster.deliver(&relay).await?;
+    cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_manual_recovery_waits_for_the_snapshot() -> Result<()> {
+    let cluster = promote_during_a_transaction("snapshot_recover").await?;
+    let admin = cluster.admin();
+    let output = admin.output(&["recover"]).await?;
+    assert!(output.stderr.contains("postrider run checks whether the slot has its snapshot"), "{output}");
+
+    // If the slot is ahead of the stored position, `recover` keeps it and no relay checks it later.
+    cluster.execute("update postrider.relay set delivered_lsn = '0/1'").await?;
+    let output = admin.output(&["recover", "--wait", "1"]).await?;
+    assert!(output.code == Some(1) && output.stderr.contains("the slot does not decode yet"), "{output}");
+    cluster.wait_until(1, "select not active from pg_replication_slots where slot_type = 'logical'").await?;
+    tokio::try_join!(admin.expect(&["recover"]), write_while_the_decoder_waits(&cluster))?;
+    cluster.deliver(&cluster.start_relay().await?).await?;
     cluster.verify_recovered().await.map(drop)
 }
