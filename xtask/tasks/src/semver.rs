@@ -17,7 +17,7 @@ use xtask::workspace;
 use crate::cargo_tool;
 
 /// The Git revision of the latest release.
-pub(crate) const RELEASE: &str = "60a74052";
+pub(crate) const RELEASE: &str = "94d75a5f";
 /// Each version of the tool reads the rustdoc output of only a few Rust versions.
 const TOOL_VERSION: &str = "0.51.0";
 

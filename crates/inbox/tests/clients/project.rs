@@ -26,6 +26,7 @@ pub(crate) enum Release {
     V0_7,
     V0_8,
     V0_9,
+    V0_10,
 }
 
 impl Release {
@@ -37,6 +38,7 @@ impl Release {
             Self::V0_7 => "98137d34",
             Self::V0_8 => "9108245c",
             Self::V0_9 => "60a74052",
+            Self::V0_10 => "94d75a5f",
         }
     }
 }
@@ -155,7 +157,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 6] = [const { OnceCell::const_new() }; 6];
+        static CHECKOUTS: [OnceCell<PathBuf>; 7] = [const { OnceCell::const_new() }; 7];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;

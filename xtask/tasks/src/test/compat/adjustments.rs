@@ -18,35 +18,7 @@ struct Adjusted {
 }
 
 /// Empty this list after a release.
-const ADJUSTED: &[Adjusted] = &[
-    Adjusted {
-        file: "tests/clients/conformance/orms.rs",
-        replacements: &[
-            ("sqlalchemy: 12;", "sqlalchemy: 14;"),
-            ("sqlalchemy_asyncio: 9;", "sqlalchemy_asyncio: 11;"),
-            ("spring: 7;", "spring: 9;"),
-            ("database_sql: 7;", "database_sql: 9;"),
-            ("jpa: 8;", "jpa: 10;"),
-        ],
-        reason: PROOF_IN_TRANSACTION,
-    },
-    Adjusted {
-        file: "clients/go/inbox/commits_test.go",
-        replacements: &[(r#"{"I": {}, "IT": {toStandby: true}}"#, r#"{"T": {toStandby: true}}"#)],
-        reason: PROOF_IN_TRANSACTION,
-    },
-    Adjusted {
-        file: "clients/java/src/test/java/postrider/SpringHooksTest.java",
-        replacements: &[
-            ("List.of(false), subject", "List.of(true), subject"),
-            (r#"subject.insteadOfQuestion.add("select 'unknown'");"#, "subject.insteadOfQuestion.clear();"),
-            ("List.of(false, false, true)", "List.of(true, true)"),
-        ],
-        reason: PROOF_IN_TRANSACTION,
-    },
-];
-
-const PROOF_IN_TRANSACTION: &str = "behind a pooler, the question about a commit needs a transaction";
+const ADJUSTED: &[Adjusted] = &[];
 
 /// Edits the release's tests in `inbox`, which is the copy of `crates/inbox`.
 pub(super) fn apply(release: &str, inbox: &Path) -> Result<()> {
