@@ -1,4 +1,5 @@
-# Postgres, RabbitMQ and the relay, to try them on one machine. From the top of the checkout:
+# Postgres, RabbitMQ and the relay, to try them on one machine. This needs Compose 2.20 or later.
+# From the top of the checkout:
 #   docker compose --file crates/postrider/dist/compose.yaml up --build
 # Then write an event from another terminal:
 #   docker compose --file crates/postrider/dist/compose.yaml exec postgres psql -U postgres shop -c \
@@ -6,7 +7,21 @@
 # To see its message, open http://localhost:15672/#/queues/shop/events, log in as "admin" with the password "admin",
 # and choose "Get messages". The relay's status page is at http://localhost:9465/.
 #
-# If a local server already uses one of the ports, set POSTGRES_PORT, AMQP_PORT, MANAGEMENT_PORT or STATUS_PORT to a free one.
+# The service `init` has the administrator's logins, and runs any postrider command, here `quarantine list`:
+#   docker compose --file crates/postrider/dist/compose.yaml run --rm --no-deps init quarantine list
+# Programs on the host connect with these URLs:
+#   postgres://postgres:postgres@localhost/shop
+#   amqp://admin:admin@localhost/shop
+# docs/getting-started.md has a tutorial for these services.
+#
+# To add Prometheus with the alert rules (http://localhost:9090/alerts) and Grafana (http://localhost:3000/d/postrider):
+#   docker compose --file crates/postrider/dist/compose.yaml --profile monitoring up --build
+# To remove the containers, their data and the images that were built:
+#   docker compose --file crates/postrider/dist/compose.yaml --profile monitoring down --volumes --rmi local
+#
+# `up` does not show the logs of the servers. To read one, replace `up --build` with `logs postgres`, for example.
+# If a local server already uses one of the ports, set POSTGRES_PORT, AMQP_PORT, MANAGEMENT_PORT, STATUS_PORT,
+# PROMETHEUS_PORT or GRAFANA_PORT to a free one, and use that in the URLs above.
 # The passwords are examples, so all ports are published on localhost only.
 
 name: postrider
@@ -17,8 +32,13 @@ x-relay: &relay
     context: ../../..
     dockerfile: crates/postrider/dist/Dockerfile
 
+x-server: &server
+  restart: unless-stopped
+  attach: false
+
 services:
   postgres:
+    <<: *server
     image: postgres:17
     command: ["postgres", "-c", "wal_level=logical"]
     environment:
@@ -32,10 +52,11 @@ services:
       retries: 30
 
   rabbitmq:
+    <<: *server
     image: rabbitmq:4.2-management
     # RabbitMQ names its data directory after the host, so the name must be stable.
     hostname: rabbitmq
-    # As root, the health check could create the Erlang cookie first, which the broker then cannot read.
+    # As root, an early `exec rabbitmq rabbitmqctl` could create the Erlang cookie first, which the broker then cannot read.
     user: rabbitmq
     volumes:
       - "./compose/rabbitmq.conf:/etc/rabbitmq/conf.d/20-postrider.conf:ro"
@@ -43,17 +64,20 @@ services:
       - "rabbitmq:/var/lib/rabbitmq"
     ports: ["127.0.0.1:${AMQP_PORT:-5672}:5672", "127.0.0.1:${MANAGEMENT_PORT:-15672}:15672"]
     healthcheck:
-      test: ["CMD", "rabbitmq-diagnostics", "--quiet", "check_port_connectivity"]
-      interval: 5s
-      timeout: 10s
-      retries: 30
+      # The broker opens its port after it has loaded the definitions. Its own tools would start an Erlang VM each time.
+      test: ["CMD", "bash", "-c", ": </dev/tcp/127.0.0.1/5672"]
+      interval: 2s
+      retries: 90
 
   # Creates the schema, tables, publication and slot if they are missing.
   init:
     <<: *relay
     command: ["init"]
     environment:
-      POSTRIDER_POSTGRES_URL: postgres://postgres:postgres@postgres/shop
+      POSTRIDER_POSTGRES_URL: postgres://postgres:postgres@postgres/shop?sslmode=disable
+      POSTRIDER_RABBITMQ_URL: amqp://admin:admin@rabbitmq/shop
+      # Commands such as `status` and `tail` ask the relay at this address.
+      POSTRIDER_HTTP_LISTEN: postrider:9465
     depends_on:
       postgres: { condition: service_healthy }
 
@@ -62,6 +86,7 @@ services:
     command:
       - "psql"
       - "postgres://postgres:postgres@postgres/shop"
+      - "--quiet"
       - "--set=ON_ERROR_STOP=1"
       - "--file=/sql/roles.sql"
       - "--command=alter role postrider_relay password 'relay'"
@@ -75,7 +100,7 @@ services:
     # More than limits.drain_timeout_ms.
     stop_grace_period: 30s
     environment:
-      POSTRIDER_POSTGRES_URL: postgres://postrider_relay:relay@postgres/shop
+      POSTRIDER_POSTGRES_URL: postgres://postrider_relay:relay@postgres/shop?sslmode=disable
       POSTRIDER_RABBITMQ_URL: amqp://relay:relay@rabbitmq/shop
       POSTRIDER_LIMITS_SPILL_BYTES: "1073741824"
       POSTRIDER_RECOVER_AUTO: "true"
@@ -84,6 +109,26 @@ services:
     depends_on:
       roles: { condition: service_completed_successfully }
       rabbitmq: { condition: service_healthy }
+
+  prometheus:
+    <<: *server
+    profiles: ["monitoring"]
+    image: prom/prometheus:v3.5.0
+    volumes: ["./prometheus:/etc/prometheus:ro"]
+    ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
+
+  grafana:
+    <<: *server
+    profiles: ["monitoring"]
+    image: grafana/grafana:12.3.1
+    environment:
+      # Viewing needs no login. To edit, log in as "admin" with the password "admin".
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+    volumes:
+      - "./compose/grafana-datasources.yaml:/etc/grafana/provisioning/datasources/postrider.yaml:ro"
+      - "./compose/grafana-dashboards.yaml:/etc/grafana/provisioning/dashboards/postrider.yaml:ro"
+      - "./grafana:/etc/grafana/dashboards:ro"
+    ports: ["127.0.0.1:${GRAFANA_PORT:-3000}:3000"]
 
 volumes:
   postgres:

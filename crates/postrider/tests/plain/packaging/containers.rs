@@ -114,6 +114,41 @@ fn compose_references_are_valid() {
     serde_json::from_str::<serde_json::Value>(&definitions).expect("definitions");
 }
 
+#[test]
+fn compose_restarts_its_servers_and_shows_only_the_relay() {
+    let compose = yaml("compose.yaml");
+    let setting = |service: &str, key: &str| {
+        let service = &compose["services"][service];
+        if service[key].is_badvalue() { service["<<"][key].clone() } else { service[key].clone() }
+    };
+    for server in ["postgres", "rabbitmq", "prometheus", "grafana"] {
+        assert_eq!(setting(server, "restart"), setting("postrider", "restart"), "{server}");
+        assert_eq!(setting(server, "attach").as_bool(), Some(false), "{server}");
+    }
+    // The server has no TLS, so the default mode would log a warning.
+    for service in ["init", "postrider"] {
+        let environment = setting(service, "environment");
+        let url = environment["POSTRIDER_POSTGRES_URL"].as_str().expect("a URL");
+        assert!(url.ends_with("?sslmode=disable"), "{service}: {url}");
+    }
+}
+
+#[test]
+fn compose_connects_grafana_to_prometheus_and_that_to_the_relay() {
+    let compose = yaml("compose.yaml");
+    let address = |service: &str| {
+        let published = texts(&compose["services"][service]["ports"])[0];
+        format!("{service}:{}", published.rsplit(':').next().expect("a port"))
+    };
+    let scraped = &yaml("prometheus/prometheus.yml")["scrape_configs"][0]["static_configs"][0]["targets"];
+    assert_eq!(texts(scraped), [address("postrider")]);
+    let source = &yaml("compose/grafana-datasources.yaml")["datasources"][0]["url"];
+    assert_eq!(source.as_str(), Some(&*format!("http://{}", address("prometheus"))));
+    let folder = &yaml("compose/grafana-dashboards.yaml")["providers"][0]["options"]["path"];
+    let mount = format!("./grafana:{}:ro", folder.as_str().expect("a path"));
+    assert!(texts(&compose["services"]["grafana"]["volumes"]).contains(&&*mount), "{mount}");
+}
+
 /// Loads the resources of a kustomization, and checks that it lists every manifest in its folder.
 fn resources(folder: &str) -> Vec<(PathBuf, Yaml)> {
     let folder = Path::new(folder);
