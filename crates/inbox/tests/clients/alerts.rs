@@ -47,7 +47,8 @@ impl Watcher<'_> {
         let queries: BTreeSet<_> = queries.filter(|query| query.contains("postrider_inbox_")).collect();
         ensure!(queries.len() > 10, "find the dashboard's queries: {queries:?}");
         for query in queries {
-            self.wait_value(&query.trim_end_matches(['"', ',']).replace("$__rate_interval", "1h")).await?;
+            let query = query.trim_end_matches(['"', ',']);
+            self.wait_value(&query.replace("$__rate_interval", "1h").replace("$__interval", "1h")).await?;
         }
         // The default buckets of OpenTelemetry are meant for milliseconds, and start at 0 and 5.
         self.wait_value("postrider_inbox_handler_seconds_bucket{le=~'0[.]0+[1-9].*'}").await

@@ -3,7 +3,9 @@
 //! Other tests keep those tables in step with the code. Every metric needs a panel in [`ROWS`].
 
 mod metric;
+mod overview;
 mod panel;
+mod query;
 mod schema;
 
 use std::path::Path;
@@ -18,13 +20,20 @@ const DASHBOARD: &str = "crates/postrider/dist/grafana/postrider.json";
 /// Grafana's grid has 24 columns.
 const COLUMNS: usize = 24;
 const HEIGHT: usize = 8;
+const OVERVIEW_HEIGHT: usize = 5;
+/// Links refer to a panel by its id, so the overview does not shift the ids of the other rows.
+const OVERVIEW_FIRST_ID: usize = 1000;
 
-/// The dashboard's rows, each with a title and panels.
+/// The rows that concern every relay. The others are for optional features, and are collapsed.
+const OPEN_ROWS: [&str; 5] =
+    ["Delivery", "Delivery failures", "Missed and ignored data", "Postgres", "Relay and broker"];
+
+/// The rows below the overview, each with a title and panels.
 const ROWS: &[(&str, &[Panel])] = &[
     (
         "Delivery",
         &[
-            Panel("State of the relays", Unit::State, &["postrider_ready"]),
+            Panel("State of the relays", Unit::RelayState, &["postrider_ready"]),
             Panel(
                 "Events delivered",
                 Unit::PerSecond,
@@ -41,10 +50,10 @@ const ROWS: &[(&str, &[Panel])] = &[
     (
         "Delivery failures",
         &[
-            Panel("Retries", Unit::PerSecond, &["postrider_events_retried_total"]),
+            Panel("Retries", Unit::Count, &["postrider_events_retried_total"]),
             Panel(
                 "Events quarantined or held",
-                Unit::PerSecond,
+                Unit::Count,
                 &["postrider_events_quarantined_total", "postrider_events_held_total"],
             ),
             Panel("Events in quarantine", Unit::Number, &["postrider_quarantine_events"]),
@@ -55,13 +64,9 @@ const ROWS: &[(&str, &[Panel])] = &[
         &[
             Panel("Open gaps", Unit::Number, &["postrider_gaps"]),
             Panel("Tables that are not read", Unit::Number, &["postrider_table_unread"]),
-            Panel("Automatic recoveries", Unit::PerSecond, &["postrider_recoveries_total"]),
+            Panel("Automatic recoveries", Unit::Count, &["postrider_recoveries_total"]),
             Panel("Changes that are not events", Unit::PerSecond, &["postrider_events_ignored_total"]),
-            Panel(
-                "Headers dropped for a reserved name",
-                Unit::PerSecond,
-                &["postrider_headers_dropped_total"],
-            ),
+            Panel("Headers dropped for a reserved name", Unit::Count, &["postrider_headers_dropped_total"]),
         ],
     ),
     (
@@ -87,7 +92,7 @@ const ROWS: &[(&str, &[Panel])] = &[
         "Marking",
         &[
             Panel("Delivered rows that are not marked yet", Unit::Number, &["postrider_unmarked_rows"]),
-            Panel("Rows that are left out", Unit::PerSecond, &["postrider_left_out_rows_total"]),
+            Panel("Rows that are left out", Unit::Count, &["postrider_left_out_rows_total"]),
         ],
     ),
     (
@@ -99,7 +104,7 @@ const ROWS: &[(&str, &[Panel])] = &[
                 &["postrider_slot_lag_bytes", "postrider_slot_retained_bytes"],
             ),
             Panel("WAL remaining until the slot is invalidated", Unit::Bytes, &["postrider_slot_safe_bytes"]),
-            Panel("Slot WAL status", Unit::State, &["postrider_slot_wal_status"]),
+            Panel("Slot WAL status", Unit::WalState, &["postrider_slot_wal_status"]),
         ],
     ),
     (
@@ -119,7 +124,7 @@ const ROWS: &[(&str, &[Panel])] = &[
                 &["postrider_in_flight_events", "postrider_unreported_events"],
             ),
             Panel("Bytes in memory", Unit::Bytes, &["postrider_in_flight_bytes"]),
-            Panel("Outages", Unit::PerSecond, &["postrider_sessions_total"]),
+            Panel("Outages", Unit::Count, &["postrider_sessions_total"]),
         ],
     ),
     (
@@ -139,7 +144,7 @@ const ROWS: &[(&str, &[Panel])] = &[
             ),
             Panel(
                 "Failures",
-                Unit::PerSecond,
+                Unit::Count,
                 &["postrider_inbox_retries_total", "postrider_inbox_parked_total"],
             ),
             Panel("Handler duration", Unit::Seconds, &["postrider_inbox_handler_seconds"]),
@@ -150,7 +155,7 @@ const ROWS: &[(&str, &[Panel])] = &[
         &[
             Panel(
                 "Messages deferred, and stopped",
-                Unit::PerSecond,
+                Unit::Count,
                 &["postrider_inbox_deferred_total", "postrider_inbox_stopped_total"],
             ),
             Panel(
@@ -188,18 +193,10 @@ const ROWS: &[(&str, &[Panel])] = &[
     (
         "Consumer anomalies",
         &[
-            Panel("Messages that arrived too early", Unit::PerSecond, &["postrider_inbox_early_total"]),
-            Panel(
-                "Messages with an outdated sequence number",
-                Unit::PerSecond,
-                &["postrider_inbox_stale_total"],
-            ),
-            Panel("Known ids with different content", Unit::PerSecond, &["postrider_inbox_mismatches_total"]),
-            Panel(
-                "Unique violations in handlers",
-                Unit::PerSecond,
-                &["postrider_inbox_unique_violations_total"],
-            ),
+            Panel("Messages that arrived too early", Unit::Count, &["postrider_inbox_early_total"]),
+            Panel("Messages with an outdated sequence number", Unit::Count, &["postrider_inbox_stale_total"]),
+            Panel("Known ids with different content", Unit::Count, &["postrider_inbox_mismatches_total"]),
+            Panel("Unique violations in handlers", Unit::Count, &["postrider_inbox_unique_violations_total"]),
         ],
     ),
     ("OpenTelemetry", &[Panel("Spans by result", Unit::PerSecond, &["postrider_spans_total"])]),
@@ -239,13 +236,21 @@ fn dashboard(root: &Path) -> Result<Value> {
         let found = metrics.iter().find(|metric| metric.name == name);
         found.with_context(|| format!("find the metric {name} in the manuals: the dashboard shows it"))
     };
-    let mut grid = Grid::default();
-    for (title, panels) in ROWS {
-        grid.row(title);
-        for Panel(title, unit, names) in *panels {
-            let shown = names.iter().map(|name| find(name)).collect::<Result<Vec<_>>>()?;
-            grid.add(panels.len(), |id, place| panel::json(id, &place, title, *unit, &shown));
-        }
+    let stats = overview::stats();
+    let mut grid = Grid { next_id: OVERVIEW_FIRST_ID, ..Grid::default() };
+    grid.add_row("Overview", true, OVERVIEW_HEIGHT, &stats, |stat, id, place| Ok(stat.json(id, place)))?;
+    grid.next_id = 1;
+    for (row, panels) in ROWS {
+        grid.add_row(
+            row,
+            OPEN_ROWS.contains(row),
+            HEIGHT,
+            panels,
+            |Panel(title, unit, names), id, place| {
+                let shown = names.iter().map(|name| find(name)).collect::<Result<Vec<_>>>()?;
+                Ok(panel::json(id, place, title, *unit, &shown))
+            },
+        )?;
     }
     // Every relay panel shows the label of `postrider_info`.
     let placed: Vec<&str> = ROWS
@@ -283,7 +288,7 @@ fn variables() -> Vec<Value> {
         "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
         "hide": 0, "multi": false, "includeAll": false, "refresh": 1, "regex": "", "options": [],
     });
-    let filters = panel::DEPLOYMENT.map(|name| {
+    let filters = query::DEPLOYMENT.map(|name| {
         let metric = if name == "database" { "postrider_info" } else { "postrider_ready" };
         let label = name[..1].to_uppercase() + &name[1..];
         json!({
@@ -296,40 +301,41 @@ fn variables() -> Vec<Value> {
     [source].into_iter().chain(filters).collect()
 }
 
-/// Lays out panels from left to right and top to bottom.
+/// Lays out rows from top to bottom.
 #[derive(Default)]
 struct Grid {
     panels: Vec<Value>,
-    x: usize,
+    next_id: usize,
     y: usize,
 }
 
 impl Grid {
-    fn row(&mut self, title: &str) {
-        self.wrap();
+    /// Adds a row whose panels share its width. `build` gets each item with the id and the place of its panel.
+    fn add_row<T>(
+        &mut self,
+        title: &str,
+        is_open: bool,
+        height: usize,
+        items: &[T],
+        build: impl Fn(&T, usize, &Value) -> Result<Value>,
+    ) -> Result<()> {
+        let edge = |index: usize| index * COLUMNS / items.len();
+        let mut panels = Vec::new();
+        for (index, item) in items.iter().enumerate() {
+            let place =
+                json!({"x": edge(index), "y": self.y + 1, "w": edge(index + 1) - edge(index), "h": height});
+            panels.push(build(item, self.next_id + 1 + index, &place)?);
+        }
+        // Grafana expects the panels of a collapsed row inside it, and those of an open row after it.
+        let (inside, after) = if is_open { (Vec::new(), panels) } else { (panels, Vec::new()) };
         let place = json!({"x": 0, "y": self.y, "w": COLUMNS, "h": 1});
-        let id = self.panels.len() + 1;
-        self.panels.push(
-            json!({"id": id, "type": "row", "title": title, "collapsed": false, "gridPos": place, "panels": []}),
-        );
-        self.y += 1;
-    }
-
-    /// Adds a panel that is one of `per_row` equally wide panels.
-    fn add(&mut self, per_row: usize, panel: impl FnOnce(usize, Value) -> Value) {
-        let width = COLUMNS / per_row;
-        if self.x + width > COLUMNS {
-            self.wrap();
-        }
-        let place = json!({"x": self.x, "y": self.y, "w": width, "h": HEIGHT});
-        self.panels.push(panel(self.panels.len() + 1, place));
-        self.x += width;
-    }
-
-    fn wrap(&mut self) {
-        if self.x > 0 {
-            (self.x, self.y) = (0, self.y + HEIGHT);
-        }
+        self.panels.push(json!({
+            "id": self.next_id, "type": "row", "title": title, "collapsed": !is_open, "gridPos": place, "panels": inside,
+        }));
+        self.panels.extend(after);
+        self.next_id += 1 + items.len();
+        self.y += if is_open { 1 + height } else { 1 };
+        Ok(())
     }
 }
 

@@ -13,23 +13,62 @@ fn the_committed_dashboard_is_up_to_date() {
     assert!(file == dashboard(&root()).expect("a dashboard"), "run `cargo xtask dashboard`");
 }
 
+/// All panels, including those inside collapsed rows, and without the rows.
+fn panels() -> Vec<Value> {
+    let dashboard = dashboard(&root()).expect("a dashboard");
+    let outer = dashboard["panels"].as_array().expect("panels");
+    let all = outer
+        .iter()
+        .flat_map(|panel| [panel].into_iter().chain(panel["panels"].as_array().into_iter().flatten()));
+    all.filter(|panel| panel["type"] != "row").cloned().collect()
+}
+
+#[test]
+fn every_state_in_the_runbook_has_a_colour() {
+    let runbook = std::fs::read_to_string(root().join("docs/runbook.md")).expect("read the runbook");
+    let section =
+        runbook.split("\n## ").find(|text| text.starts_with("The relay is not ready")).expect("the section");
+    let cells =
+        section.lines().filter(|line| line.starts_with("| `")).filter_map(|row| row.split('|').nth(1));
+    let mut documented: Vec<&str> =
+        cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).chain(["ready"]).collect();
+    let mut coloured: Vec<&str> = panel::RELAY_STATES.iter().map(|(state, _)| *state).collect();
+    documented.sort_unstable();
+    coloured.sort_unstable();
+    assert_eq!(coloured, documented);
+}
+
+#[test]
+fn every_panel_has_its_own_id_and_says_why_it_is_empty() {
+    let mut ids = std::collections::BTreeSet::new();
+    for panel in panels() {
+        assert!(ids.insert(panel["id"].as_u64()), "{}", panel["title"]);
+        assert!(panel["fieldConfig"]["defaults"]["noValue"].is_string(), "{}", panel["title"]);
+    }
+}
+
 #[cfg(feature = "all-tests")]
 mod extended {
+    mod states;
+
     use std::fmt::Write as _;
     use std::process::Command;
 
     use super::*;
 
-    fn expressions(dashboard: &Value) -> Vec<String> {
-        let panels = dashboard["panels"].as_array().expect("panels");
+    fn expressions() -> Vec<String> {
+        let panels = panels();
         let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
         targets.map(|target| target["expr"].as_str().expect("an expression").to_owned()).collect()
     }
 
+    fn find_panel(title: &str) -> Value {
+        panels().into_iter().find(|panel| panel["title"] == title).unwrap_or_else(|| panic!("find {title}"))
+    }
+
     #[test]
     fn every_metric_is_shown_and_every_query_parses() {
-        let dashboard = dashboard(&root()).expect("a dashboard");
-        let expressions = expressions(&dashboard);
+        let expressions = expressions();
         for metric in metrics(&root()).expect("metrics") {
             let shown = |expression: &String| {
                 let parts = expression.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
@@ -50,9 +89,8 @@ mod extended {
 
     #[test]
     fn deployments_with_the_same_slot_name_are_shown_and_selected_separately() {
-        let expressions = expressions(&dashboard(&root()).expect("a dashboard"));
-        let query =
-            expressions.iter().find(|query| query.contains("postrider_slot_safe_bytes")).expect("a panel");
+        let panel = find_panel("WAL remaining until the slot is invalidated");
+        let query = panel["targets"][0]["expr"].as_str().expect("an expression");
         let mut input = Vec::new();
         // An active relay and its standby, another deployment, and a release without `postrider_info`.
         for (instance, database, value) in [(1, "eu", "5"), (2, "eu", "+Inf"), (3, "us", "7"), (4, "", "9")] {
@@ -78,14 +116,15 @@ mod extended {
 
     /// Substitutes Grafana's variables with their defaults.
     fn select_all(expression: &str) -> String {
-        let expression = expression.replace("$__rate_interval", "1m");
-        panel::DEPLOYMENT.iter().fold(expression, |text, label| text.replace(&format!("${label}"), ".*"))
+        let expression = expression.replace("$__rate_interval", "1m").replace("$__interval", "1m");
+        query::DEPLOYMENT.iter().fold(expression, |text, label| text.replace(&format!("${label}"), ".*"))
     }
 
     /// Runs `promtool VERB rules` on a file with this content. It must succeed.
     fn promtool(verb: &str, content: &str) -> String {
-        let path =
-            std::env::temp_dir().join(format!("postrider-dashboard-{verb}-{}.yml", std::process::id()));
+        let name =
+            format!("postrider-dashboard-{}-{:?}.yml", std::process::id(), std::thread::current().id());
+        let path = std::env::temp_dir().join(name);
         std::fs::write(&path, content).expect("write the rules");
         let checked = Command::new("promtool").args([verb, "rules"]).arg(&path).output();
         std::fs::remove_file(&path).expect("remove the rules");
