@@ -4,6 +4,7 @@ mod commands;
 mod deferred;
 mod end_to_end;
 mod fixture;
+mod handling_again;
 mod parked_interruptions;
 mod parked_refusals;
 mod parked_retry;
