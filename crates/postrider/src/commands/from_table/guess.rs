@@ -50,6 +50,10 @@ fn synonyms(role: Role) -> &'static str {
 const PUBLISHED: &str =
     "published processed sent dispatched delivered relayed completed finished handled forwarded done";
 
+/// The keys of `[message]` that are proposed for a column of the same name. A priority or an expiration would weaken the
+/// guarantees, so those are left to the user.
+const PROPERTIES: [&str; 2] = ["content_encoding", "reply_to"];
+
 /// The column that looks like a poller's status, and what is known about its values.
 pub(super) struct Status {
     pub(super) column: String,
@@ -57,7 +61,7 @@ pub(super) struct Status {
     pub(super) declared: DeclaredValues,
 }
 
-/// The lines of the `[outbox]` section, and what the user still has to decide.
+/// The lines of the `[outbox]` and `[message]` sections, and what the user still has to decide.
 #[derive(Default)]
 pub(super) struct Proposal {
     pub(super) lines: Vec<String>,
@@ -91,9 +95,11 @@ impl Proposal {
         let columns = assign(table);
         self.time_column = columns.occurred_at.map(|column| column.name.clone()).unwrap_or_default();
         let due = due_column(table);
+        let properties = property_columns(table);
         let is_used = |column: &TableColumn| {
             let used = Role::ALL.into_iter().filter_map(|role| *columns.get(role));
-            used.chain(due).any(|used| used.name == column.name)
+            let extra = properties.iter().map(|(_, column)| *column);
+            used.chain(due).chain(extra).any(|used| used.name == column.name)
         };
         let unused = table.columns.iter().filter(|column| !is_used(column)).map(|column| &*column.name);
         let unused = unused.collect::<Vec<_>>().join(", ");
@@ -131,13 +137,27 @@ impl Proposal {
         if !defaults.is_empty() {
             self.set("defaults", defaults, "guess: values that have no column");
         }
+        if !properties.is_empty() {
+            let names: Vec<&str> = properties.iter().map(|(_, column)| &*column.name).collect();
+            self.set("extra", names, "for the properties in [message]");
+        }
         if !unused.is_empty() {
             self.comment(&format!("Columns that are not published (see outbox.extra): {unused}"));
         }
         self.guess_marking(table, status, partitioning);
-        if columns.headers.is_some_and(|column| column.name != "headers") {
+        self.guess_message(columns.headers, &properties);
+    }
+
+    fn guess_message(&mut self, headers: Option<&TableColumn>, properties: &[(&str, &TableColumn)]) {
+        let may_nest_headers = headers.is_some_and(|column| column.name != "headers");
+        if may_nest_headers || !properties.is_empty() {
             self.lines.push("\n[message]".to_owned());
+        }
+        if may_nest_headers {
             self.set("flat_headers", true, "guess: omit nested headers instead of quarantining the event");
+        }
+        for (key, column) in properties {
+            self.set(key, format!("{{{}}}", column.name), "guess: the AMQP property of this name");
         }
     }
 
@@ -238,6 +258,12 @@ fn published_column(table: &TableSample, class: TypeClass) -> Option<&TableColum
         let names = format!("{word}at {word}on {word}date {word}time date{word} {word} is{word} was{word}");
         find(table, &names, |column| column.class == class)
     })
+}
+
+/// Each of the [`PROPERTIES`] for which the table has a text column, with that column.
+fn property_columns(table: &TableSample) -> Vec<(&'static str, &TableColumn)> {
+    let column = |key: &str| find(table, &key.replace('_', ""), |column| column.class == TypeClass::Text);
+    PROPERTIES.into_iter().filter_map(|key| Some((key, column(key)?))).collect()
 }
 
 fn due_column(table: &TableSample) -> Option<&TableColumn> {

@@ -136,3 +136,22 @@ async fn a_column_whose_name_suggests_a_type_is_proposed() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn columns_named_after_message_properties_are_proposed() -> Result<()> {
+    let env = TestEnv::uninitialized(Scope::shared("from table properties").await?).await?;
+    env.execute(
+        r#"create table t (id int primary key, payload bytea, metadata jsonb, content_encoding text, "ReplyTo" varchar);
+           insert into t values (1, 'x', '{}', 'gzip', 'answers')"#,
+    )
+    .await?;
+    let (config, _) = expect(&env.admin, "config --from-table t", 0).await?;
+    assert!(!config.contains("not published"), "{config}");
+    let directory = WorkDir::create("config", Account::current())?;
+    let configured = env.admin.clone().env("POSTRIDER_CONFIG", directory.write("postrider.toml", &config)?);
+    let preview: serde_json::Value =
+        serde_json::from_str(&expect(&configured, "preview --json", 0).await?.0)?;
+    let properties = &preview[0]["properties"];
+    assert_eq!([&properties["content_encoding"], &properties["reply_to"]], ["gzip", "answers"], "{preview}");
+    Ok(())
+}
