@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 use testenv::consumer::{Delivery, Queue, QueueKind, Value as Field, drain};
 use testenv::{Scope, Source, eventually};
@@ -148,8 +148,8 @@ async fn a_range_of_another_cluster_is_judged_by_its_time() -> Result<()> {
                  from jsonb_array_elements(skipped) s)"
         ))
         .await?;
-        let found = find(&env.admin, "--all").await?;
-        assert_eq!([&found[0]["state"], &found[1]["state"]], ["unknown", "delivered"], "from {from}");
+        let found = wait_found(&env.admin, "--all", &["unknown", "delivered"]).await;
+        found.with_context(|| format!("from {from}"))?;
     }
     relay.expect_drain().await
 }

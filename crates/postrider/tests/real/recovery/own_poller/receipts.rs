@@ -74,7 +74,11 @@ async fn a_receipt_deletes_no_other_row_with_the_same_id_or_key() -> Result<()> 
     env.set("outbox.only", "");
     let mut relay = env.start_relay().await?;
     relay.wait_log("has unsent rows", LIMIT).await?;
-    ensure!(command(&env.admin, "find --id 3").await?.stdout.contains("unknown"));
+    // An open transaction of another test delays the proof that the relay has passed the row.
+    eventually("find to report the row as unknown", LIMIT, async || {
+        Ok(command(&env.admin, "find --id 3").await?.stdout.contains("unknown").then_some(()))
+    })
+    .await?;
     expect(&env.admin, "replay --id 3 --id 4", 0).await?;
     wait_ids(&env, "events", "").await?;
     relay.expect_drain().await
