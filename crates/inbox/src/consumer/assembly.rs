@@ -11,19 +11,6 @@
 //! on the inbox of an earlier release.
 //!
 //! Rust has one loop for both drivers, and `inbox/src/consumer/database/driver/` adapts it to tokio-postgres and sqlx.
-//!
-//! If a message fails in a batch, its step waits until the earlier messages of its aggregate are done. Those were
-//! rolled back with it, and it would overtake them if it were stored first or became the baseline.
-//!
-//! A loop has one channel, also with partitions. It subscribes to each partition with a random `x-priority`, and
-//! RabbitMQ moves a partition to the highest priority once its current consumer has acknowledged everything. The
-//! replicas therefore need no leader and no shared state. With a prefetch of 4 or more, a busy loop acknowledges in
-//! groups, which saves CPU time in the consumer and the broker. It sets `multiple` only for an unbroken run of finished
-//! deliveries.
-//!
-//! In the database, `inbox_priority` orders the retries of deferred messages. A priority that is passed over still gets
-//! an occasional attempt (`inbox_turn_has_come`). It then waits for twenty times the duration of that attempt, up to
-//! ten minutes, and longer while many aggregates are catching up.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Groups the acknowledgements of one channel. It performs no I/O and reads no clock.
+//!
+//! With a prefetch of 4 or more, a busy loop acknowledges in groups, which saves CPU time in the consumer and the
+//! broker. It sets `multiple` only for an unbroken run of finished deliveries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

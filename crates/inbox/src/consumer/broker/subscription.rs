@@ -1,4 +1,8 @@
 //! The channel on which a session receives and acknowledges the messages of a queue or of all its partitions.
+//!
+//! A loop has one channel, also with partitions. It subscribes to each partition with a random `x-priority`, and
+//! RabbitMQ moves a partition to the highest priority once its current consumer has acknowledged everything. The
+//! replicas therefore need no leader and no shared state.
 
 use std::time::Duration;
 

@@ -3,6 +3,9 @@
 //! Each message is claimed just before its handler runs, so a batch can commit early: at a shutdown, after
 //! `handle_limit`, or before a message that cannot be handled now. After a failure it is rolled back, and the
 //! messages that it has reached are handled singly.
+//!
+//! The step of the message that has failed waits until the earlier messages of its aggregate are done. Those were
+//! rolled back with it, and it would overtake them if it were stored first or became the baseline.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -3,6 +3,10 @@
 //! A delivery that is not handled is stored in the database and then acknowledged ([`store`]). A task that needs no
 //! broker ([`dispatcher`]) takes the stored messages when they are due ([`take`]), and starts an attempt at each
 //! ([`retry`]).
+//!
+//! In the database, `inbox_priority` orders the retries. A priority that is passed over still gets an occasional
+//! attempt (`inbox_turn_has_come`). It then waits for twenty times the duration of that attempt, up to ten minutes,
+//! and longer while many aggregates are catching up.
 
 mod dispatcher;
 mod properties;
