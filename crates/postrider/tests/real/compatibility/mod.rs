@@ -6,7 +6,7 @@
 //! the events of [`waiting`], since 0.3.0 timers, and since 0.4.0 an erasure and [`deferred`] messages.
 //! Beside the folders, two lists have the public interfaces of all releases, and are only ever added to.
 //! A third file has the function bodies that the [`dumps`] share, and a fourth has the latest release's [`sql_versions`].
-//! `docs/development.md` explains how to record another.
+//! `.github/CONTRIBUTING.md` explains how to record another.
 
 mod deferred;
 mod dumps;
