@@ -74,7 +74,9 @@ pub fn judge(truth: &Truth, deliveries: &[Delivery], faults: &[Fault]) -> Verdic
             continue;
         };
         verdict.altered.extend(event.differences(delivery));
-        verdict.altered.extend(positions.check(event, delivery));
+        if !truth.is_from_backfill(delivery) {
+            verdict.altered.extend(positions.check(event, delivery));
+        }
         if let Some(first) = first {
             verdict.duplicates += 1;
             verdict.altered.extend(copy_differences(truth, event, first, delivery));
@@ -148,7 +150,8 @@ fn copy_differences(truth: &Truth, event: &Event, first: &Delivery, copy: &Deliv
     if first.body != copy.body {
         differences.push(Violation::new(event, "a duplicate has a different body"));
     }
-    if first.position() != copy.position() && !truth.recovered {
+    let is_recovered = truth.recovered || truth.is_from_backfill(first) || truth.is_from_backfill(copy);
+    if first.position() != copy.position() && !is_recovered {
         let positions = [first, copy].map(|d| d.text("postrider_position").unwrap_or("none").to_owned());
         differences.push(Violation::new(
             event,

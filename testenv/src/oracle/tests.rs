@@ -385,3 +385,12 @@ fn a_spilled_event_must_arrive_and_may_arrive_again_after_a_fault() {
     let arrived = [deliveries(&ALL[..4]), vec![fault_marker(80)], deliveries(&["a1", "a2"])].concat();
     assert_eq!(summarize(&judge(&truth, &arrived, &[])), "L:b1 D:a2");
 }
+
+#[test]
+fn only_the_deliveries_of_a_backfill_may_have_new_positions() {
+    for (moved_to, expected) in [("0/2007/5", ""), ("0/2008/5", "A:b1")] {
+        let mut deliveries = deliveries(&ALL);
+        position(&mut deliveries[4], moved_to);
+        assert_eq!(summarize(&judge(&truth().with_backfills(), &deliveries, &[])), expected);
+    }
+}

@@ -23,6 +23,7 @@ pub struct Truth {
     attempted: u64,
     pub(super) polled: bool,
     pub(super) recovered: bool,
+    pub(super) has_backfills: bool,
 }
 
 /// One committed event, as the ledger or the outbox has it.
@@ -147,6 +148,20 @@ impl Truth {
             event.place = None;
         }
         Self { recovered: true, polled: false, ..self }
+    }
+
+    /// Like [`Self::recovered`], but exempts only the deliveries of a backfill from the check of positions. The events must come
+    /// from the WAL of one cluster.
+    #[must_use]
+    pub fn with_backfills(self) -> Self {
+        Self { has_backfills: true, ..self }
+    }
+
+    /// Whether a recovery may have given this delivery its position. A backfill's position is one byte before a WAL record, and
+    /// records start at even positions.
+    pub(super) fn is_from_backfill(&self, delivery: &Delivery) -> bool {
+        self.has_backfills
+            && delivery.position().is_some_and(|position| u64::from(position.commit_lsn) % 2 == 1)
     }
 
     /// Removes the events in `deliveries`, leaving those that have yet to arrive.

@@ -48,6 +48,7 @@ async fn run_rounds(fixture: &mut Fixture, rounds: u32) -> Result<()> {
 
 /// Returns the time from the promotion to the first delivery of an event committed on the new primary.
 async fn run_round(fixture: &mut Fixture, round: u32) -> Result<Duration> {
+    let before = (fixture.recoveries(), fixture.proofs());
     let (fault, promoted_at) = if round % 2 == 1 {
         ("switchover", fixture.patroni.switch_over().await?)
     } else {
@@ -61,6 +62,14 @@ async fn run_round(fixture: &mut Fixture, round: u32) -> Result<Duration> {
     };
     println!("{round:>5}  {fault:<15} {:>19.2} s  {second_fault}", delay.as_secs_f64());
     fixture.restore().await?;
+    if fixture.recoveries() > before.0 {
+        ensure!(fixture.proofs() == before.1, "avoid a needless recovery: a relay had proven the slot");
+        let is_needed = fixture.patroni.has_lacked_snapshot_or_wal().await?;
+        ensure!(
+            is_needed,
+            "avoid a needless recovery: the log of the new primary shows no fault of its slot"
+        );
+    }
     Ok(delay)
 }
 
@@ -76,7 +85,7 @@ async fn verify(fixture: &mut Fixture) -> Result<()> {
     }
     let recoveries = fixture.recoveries();
     println!("{recoveries} automatic recoveries");
-    let truth = if recoveries > 0 { truth.recovered() } else { truth };
+    let truth = if recoveries > 0 { truth.with_backfills() } else { truth };
     // A standby's copy of the slot lags behind the primary's, so acknowledged events may be sent again.
     let mut verdict = judge(&truth, &deliveries, &[Fault { arrived: 0, persisted: 0.into() }]);
     let lost_commits = verdict.ghosts.len();

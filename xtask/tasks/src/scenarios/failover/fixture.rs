@@ -157,8 +157,17 @@ impl Fixture {
 
     /// The number of automatic recoveries. A node needs one if it is promoted soon after Patroni has copied its slot.
     pub(super) fn recoveries(&self) -> usize {
+        self.count_lines("recovering automatically")
+    }
+
+    /// The number of promotions after which a relay has proven that the slot skips nothing.
+    pub(super) fn proofs(&self) -> usize {
+        self.count_lines("its slot skips no event")
+    }
+
+    fn count_lines(&self, text: &str) -> usize {
         let lines = self.killed_relays.iter().chain(&self.relays).flat_map(Relay::log);
-        lines.filter(|line| line.contains("recovering automatically")).count()
+        lines.filter(|line| line.contains(text)).count()
     }
 
     /// Replaces `directory` with the logs of all relays and servers.

@@ -150,6 +150,14 @@ impl Patroni {
         self.members.iter().map(Member::log).collect()
     }
 
+    /// Whether the primary has logged since its promotion that it had to build a snapshot for decoding, or lacked WAL.
+    pub(super) async fn has_lacked_snapshot_or_wal(&self) -> Result<bool> {
+        let log = self.members[self.primary().await?].log();
+        let (_, since) =
+            log.rsplit_once("selected new timeline ID").context("find the promotion in the log")?;
+        Ok(since.contains("found initial starting point") || since.contains("has already been removed"))
+    }
+
     async fn primary(&self) -> Result<usize> {
         for (index, member) in self.members.iter().enumerate() {
             if member.count("select count(*) where not pg_is_in_recovery()").await? == 1 {
