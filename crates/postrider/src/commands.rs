@@ -18,6 +18,7 @@ mod queue;
 mod recover;
 mod remap;
 mod replay;
+mod reply_to;
 mod route;
 mod row_selection;
 mod selection;

@@ -31,7 +31,7 @@ pub(crate) use crate::health::paused::Paused;
 use crate::health::rate::Rate;
 pub(crate) use crate::health::source::{Pending, Source};
 pub(crate) use crate::health::unacknowledged::Unacknowledged;
-pub(crate) use crate::health::undelivered::{DeliveryState, Failing, Undelivered};
+pub(crate) use crate::health::undelivered::{DeliveryState, Failing, Undelivered, blames_exchange};
 pub(crate) use crate::health::waiting::{Scheduled, Spilled, Waiting};
 
 /// The state of the relay at one moment.

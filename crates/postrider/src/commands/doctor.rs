@@ -18,8 +18,8 @@ mod versions;
 
 use std::process::ExitCode;
 
-use super::exit_code;
 use super::status::local_relay_status;
+use super::{exit_code, reply_to};
 use crate::cli::Doctor;
 use crate::config::{Config, build};
 use crate::http;
@@ -46,7 +46,11 @@ pub(crate) async fn doctor(config: &Config, args: Doctor) -> anyhow::Result<Exit
     let token = http::check_token_file(config)
         .err()
         .map(|error| Finding::postgres(Code::Configuration, Level::Error, format!("failed to {error}"), ""));
-    findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token));
+    let reply_to = reply_to::check(config).map(|what| {
+        Finding::broker(Code::Configuration, Level::Error, what, reply_to::WHY)
+            .fix("set message.reply_to to the name of a queue")
+    });
+    findings.extend(broker.into_iter().chain(addresses).chain(paused).chain(token).chain(reply_to));
     if args.output.json {
         print_json(&findings)?;
     } else if args.fix {

@@ -9,11 +9,11 @@ use postrider_postgres::internal::{operator, preflight};
 use postrider_postgres::{TableName, TableSample};
 use postrider_relay::internal::Item;
 use postrider_relay::{
-    AggregateKey, EpochUnit, Frame, HeaderValue, Mapper, Message, Position, UnmappableRow,
+    AggregateKey, EpochUnit, Frame, HeaderValue, Mapper, Message, Position, Reason, UnmappableRow,
 };
 use serde::Serialize;
 
-use super::{column_types, connect, exit_code, row_selection};
+use super::{column_types, connect, exit_code, reply_to, row_selection};
 use crate::cli::Preview;
 use crate::config::{Config, build};
 use crate::output::payload::Payload;
@@ -60,6 +60,7 @@ pub(crate) async fn preview(config: &Config, args: Preview) -> anyhow::Result<Ex
             .err()
             .map(|problem| problem.to_string()),
     );
+    problems.extend(reply_to::check(config).map(|what| format!("{what}: {}", reply_to::WHY)));
     problems.extend(row_selection::check_types(&admin, &target).await.err().map(|error| error.to_string()));
     let (serious, minor): (Vec<_>, Vec<_>) = row_selection::doubts(&admin, &target, &config.outbox, true)
         .await
@@ -145,8 +146,11 @@ impl Entry {
             ("priority", message.priority.map(|priority| priority.to_string())),
             ("expiration", message.expiration_ms.map(|ms| ms.to_string())),
         ];
+        let is_refused = message.reply_to() == Some(reply_to::DIRECT);
         Entry {
-            action: "publish",
+            action: if is_refused { "quarantine" } else { "publish" },
+            reason: is_refused.then_some(Reason::ChannelClosed.as_str()),
+            detail: is_refused.then(|| format!("reply_to is {}: {}", reply_to::DIRECT, reply_to::WHY)),
             properties: properties.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
             headers: message.headers().map(|(name, value)| (name.to_owned(), value.owned())).collect(),
             body_bytes: Some(message.body().len()),

@@ -15,7 +15,7 @@ pub(super) fn cure(failure: &Failing) -> Option<String> {
     if failure.is_unrouted() {
         return Some(binding_step(exchange, routing_key));
     }
-    failure.closes_channel().then(|| exchange_step(exchange))
+    failure.blames_exchange().then(|| exchange_step(exchange))
 }
 
 pub(super) fn exchange_step(exchange: &str) -> String {

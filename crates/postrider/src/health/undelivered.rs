@@ -22,6 +22,8 @@ pub(crate) struct Undelivered {
     /// The exchange and the routing key.
     pub(crate) route: Option<(String, String)>,
     pub(crate) reason: Reason,
+    /// RabbitMQ has closed the channel because of the message itself, so its exchange is not to blame.
+    pub(crate) is_refused: bool,
     /// Failed attempts.
     pub(crate) attempts: u64,
     pub(crate) state: DeliveryState,
@@ -50,6 +52,7 @@ impl Undelivered {
             message_id: event.message_id.as_deref().map(cut),
             route: event.exchange.as_deref().map(cut).zip(event.routing_key.as_deref().map(cut)),
             reason: stuck.reason,
+            is_refused: stuck.reason == Reason::ChannelClosed && stuck.is_message_at_fault,
             attempts: event.failures.into(),
             state: DeliveryState::Stuck { waited, retry_in },
             queues: Vec::new(),
@@ -58,11 +61,13 @@ impl Undelivered {
 
     /// Returns `None` if this release does not know the reason.
     pub(crate) fn quarantined(event: ParkedEvent) -> Option<Self> {
+        let reason = Reason::ALL.into_iter().find(|reason| reason.as_str() == event.reason)?;
         Some(Self {
             aggregate: event.aggregate_type.as_deref().zip(event.aggregate_id.as_deref()).map(aggregate_name),
             message_id: event.message_id,
             route: event.exchange.zip(event.routing_key),
-            reason: Reason::ALL.into_iter().find(|reason| reason.as_str() == event.reason)?,
+            reason,
+            is_refused: reason == Reason::ChannelClosed && !blames_exchange(&event.detail),
             attempts: event.attempts.try_into().unwrap_or(0),
             state: DeliveryState::Quarantined { detail: event.detail },
             queues: Vec::new(),
@@ -81,6 +86,7 @@ impl Undelivered {
             Reason::Unrouted => "no queue is bound for its routing key",
             Reason::Nacked => "RabbitMQ rejects it",
             Reason::Unconfirmed => "RabbitMQ does not confirm it",
+            Reason::ChannelClosed if self.is_refused => "RabbitMQ refuses its message and closes the channel",
             Reason::ChannelClosed => "its exchange is missing, or the user may not publish to it",
             Reason::ConnectionClosed => "RabbitMQ closes the connection when it is published",
             Reason::MissingColumn => "a required column is missing",
@@ -107,6 +113,9 @@ pub(crate) struct Failing {
     pub(crate) reason: String,
     /// See [`Undelivered::cause`].
     pub(crate) cause: String,
+    /// See [`Undelivered::is_refused`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) refused: bool,
 }
 
 impl Failing {
@@ -119,8 +128,8 @@ impl Failing {
         self.reason == Reason::Unrouted.as_str()
     }
 
-    pub(crate) fn closes_channel(&self) -> bool {
-        self.reason == Reason::ChannelClosed.as_str()
+    pub(crate) fn blames_exchange(&self) -> bool {
+        self.reason == Reason::ChannelClosed.as_str() && !self.refused
     }
 }
 
@@ -128,10 +137,35 @@ impl From<Undelivered> for Failing {
     fn from(event: Undelivered) -> Self {
         let (reason, cause) = (event.reason.as_str().to_owned(), event.cause().to_owned());
         let (exchange, routing_key) = event.route.unzip();
-        Self { aggregate: event.aggregate, exchange, routing_key, reason, cause }
+        Self { aggregate: event.aggregate, exchange, routing_key, reason, cause, refused: event.is_refused }
     }
+}
+
+/// Whether the stored detail of `channel_closed` has the close code 403 or 404. An event that was not tried has no code, and
+/// is on a route that has failed.
+pub(crate) fn blames_exchange(detail: &str) -> bool {
+    let code = detail.split(": ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u16>().ok());
+    matches!(code, None | Some(403 | 404))
 }
 
 fn aggregate_name((aggregate_type, aggregate_id): (&str, &str)) -> String {
     format!("{}/{}", cut(aggregate_type), cut(aggregate_id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_two_close_codes_blame_the_exchange() {
+        for (detail, expected) in [
+            ("RabbitMQ closed the channel: 404 NOT_FOUND - no exchange 'shop': exchange \"shop\"", true),
+            ("RabbitMQ closed the channel: 403 ACCESS_REFUSED - access to exchange 'shop'", true),
+            ("not tried, because earlier events on its route failed: exchange \"shop\"", true),
+            ("RabbitMQ closed the channel: 406 PRECONDITION_FAILED - message size 404 is too large", false),
+            ("RabbitMQ closed the channel: 311 CONTENT_TOO_LARGE", false),
+        ] {
+            assert_eq!(blames_exchange(detail), expected, "{detail}");
+        }
+    }
 }

@@ -65,7 +65,9 @@ impl OutstandingEvent {
         retry_at: Option<Duration>,
     ) {
         let is_in_table = self.retried_row().is_some();
-        let describe = || StuckEvent { event: self.summary(key), reason, retry_at, is_in_table };
+        let is_message_at_fault = self.failure.as_ref().is_some_and(|failure| !failure.is_route);
+        let describe =
+            || StuckEvent { event: self.summary(key), reason, retry_at, is_message_at_fault, is_in_table };
         if !self.is_canary() {
             cx.telemetry.stuck.record(now, self.position, self.message(), describe);
         }

@@ -44,19 +44,19 @@ impl Scheduler {
         let (position, reason, retry_at) = (head.position, failure.reason, now + cx.backoff(head.failures));
         let was_held = std::mem::replace(&mut head.held, true);
         let is_sendable = head.message().is_some() && reason != Reason::HeaderTooLarge;
+        // The failure of a route was recorded with the time of its next probe.
+        if !is_sendable || !failure.is_route {
+            let key = self.aggregates.key(id);
+            self.aggregates.head(id).record_stuck(cx, now, key, reason, is_sendable.then_some(retry_at));
+        }
         if is_sendable {
-            head.failure = None;
+            self.aggregates.head_mut(id).failure = None;
             let route_failed = matches!(reason, Reason::Unrouted | Reason::Unconfirmed);
             self.aggregates
                 .resume(id, if route_failed { Next::WaitForRoute } else { Next::RetryAt(retry_at) });
         } else {
             // This event can never be sent, so it waits for the hold to end.
             self.aggregates.pause(id);
-        }
-        // The failure of a route was recorded with the time of its next probe.
-        if !is_sendable || !failure.is_route {
-            let key = self.aggregates.key(id);
-            self.aggregates.head(id).record_stuck(cx, now, key, reason, is_sendable.then_some(retry_at));
         }
         if !was_held {
             self.hold.events += 1;

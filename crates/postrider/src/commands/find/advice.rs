@@ -3,7 +3,7 @@
 use super::queues::Route;
 use super::{Event, REPLAY, State};
 use crate::commands::route;
-use crate::health::Failing;
+use crate::health::{Failing, blames_exchange};
 use crate::output::suggest::{self, Events};
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
@@ -101,6 +101,13 @@ fn quarantined(event: &Event, bind: Option<String>) -> (Option<String>, Option<S
             let bind = bind.or_else(|| event.routes.first().map(Route::binding_step)).unwrap_or_default();
             (None, format!("{bind}; then run: {retry} (with --remap if the configuration has changed)"))
         }
+        ("channel_closed", _) if !blames_exchange(event.detail.trim_start_matches("channel_closed: ")) => (
+            Some("RabbitMQ refuses this message".to_owned()),
+            format!(
+                "correct the message or the broker's limit that the error names; then run: {retry} (with --remap if the \
+                 configuration or the outbox row has changed)"
+            ),
+        ),
         ("channel_closed", _) if !event.routes.is_empty() => {
             let exchange = &event.routes[0].exchange;
             (

@@ -169,7 +169,7 @@ fn advise(page: &mut Markup, event: &Undelivered, slot: &str) {
             page.tag("Declare the queue that the routing key names.")
         }
         (Reason::Unrouted, _) => page.tag("If the routing key is right, bind a queue for it."),
-        (Reason::ChannelClosed, DeliveryState::Stuck { .. }) => {
+        (Reason::ChannelClosed, DeliveryState::Stuck { .. }) if !event.is_refused => {
             page.tag("Check that the exchange exists and that the relay may publish to it.")
         }
         (_, DeliveryState::Quarantined { detail }) => {

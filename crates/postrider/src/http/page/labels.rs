@@ -84,7 +84,9 @@ pub(super) fn meaning(reason: Reason) -> &'static str {
         Reason::HeaderTooLarge => "The headers are larger than the broker's frame_max.",
         Reason::Unrouted => "No queue is bound for the routing key.",
         Reason::Nacked => "RabbitMQ rejected the event, usually because a queue is full.",
-        Reason::ChannelClosed => "RabbitMQ closed the channel, usually because the exchange does not exist.",
+        Reason::ChannelClosed => {
+            "RabbitMQ closed the channel, because of the exchange or because it refuses the message."
+        }
         Reason::ConnectionClosed => "RabbitMQ closed the connection when the event was published.",
         Reason::Unconfirmed => {
             "RabbitMQ did not confirm the event. A quorum queue may have lost its majority."

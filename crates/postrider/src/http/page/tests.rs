@@ -134,6 +134,7 @@ fn undelivered(reason: Reason, state: DeliveryState) -> Undelivered {
         message_id: None,
         route: Some(("shop".to_owned(), "order.placed".to_owned())),
         reason,
+        is_refused: false,
         attempts: 7,
         state,
         queues: vec!["billing".to_owned()],

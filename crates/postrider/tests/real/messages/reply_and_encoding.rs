@@ -108,3 +108,31 @@ async fn they_survive_the_quarantine_for_each_route() -> Result<()> {
     assert_eq!(properties(&env.wait_message("3").await?), (Some("audit.réponses"), None));
     relay.expect_drain().await
 }
+
+#[tokio::test]
+async fn a_refused_reply_address_is_reported_and_not_blamed_on_the_exchange() -> Result<()> {
+    let env = TestEnv::with_tables("direct reply", TABLE, &SETTINGS).await?;
+    let constant = env.admin.clone().set("message.reply_to", "amq.rabbitmq.reply-to");
+    for command in ["preview", "doctor"] {
+        let (stdout, stderr) = expect(&constant, command, 1).await?;
+        assert!((stdout + &stderr).contains("message.reply_to is amq.rabbitmq.reply-to"), "{command}");
+    }
+    env.execute("insert into commands (id, aggregate_id, queue) values (1, 'a', 'amq.rabbitmq.reply-to')")
+        .await?;
+    let preview: Value = serde_json::from_str(&expect(&env.admin, "preview --json", 1).await?.0)?;
+    assert_eq!(preview[0]["action"], "quarantine");
+
+    // RabbitMQ closes the channel with 406. The event is first held by a halted relay, and then quarantined.
+    for (scope, command) in [("halt", "status"), ("key", "find --id 1")] {
+        let mut relay = env.program.clone().set("quarantine.scope", scope).run()?;
+        let watching = env.admin.clone().set("http.listen", relay.http_address().await?);
+        let advice = testenv::eventually("the refusal to be named", testenv::LIMIT, async || {
+            let output = crate::support::command(&watching, command).await?.stdout;
+            Ok(output.contains("RabbitMQ refuses").then_some(output))
+        })
+        .await?;
+        assert!(!advice.contains("declare the exchange") && !advice.contains("is missing"), "{advice}");
+        relay.kill().await?;
+    }
+    Ok(())
+}

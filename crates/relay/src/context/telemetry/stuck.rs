@@ -25,6 +25,8 @@ pub struct StuckEvent {
     /// The monotonic time of the next attempt. It is `None` while a confirm is awaited, and for a held event that
     /// cannot be sent.
     pub retry_at: Option<Duration>,
+    /// The failure is known to lie in the message, and not in its route.
+    pub is_message_at_fault: bool,
     pub(crate) is_in_table: bool,
 }
 
