@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use self::database::{lacks_polling_privilege, polling_findings, schema_findings, unattended_triggers};
 use self::server_facts::{ServerFacts, server_facts};
-use self::slot::{check_other_hosts, standby_settings};
+use self::slot::{check_other_hosts, decoding_finding, standby_settings};
 use crate::connect::admin::Admin;
 use crate::connect::privileges;
 use crate::connect::replication::ReplicationConnection;
@@ -66,6 +66,7 @@ pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Re
             if let Some(poller) = inspection.poller() {
                 findings.extend(polling_findings(admin, target, poller).await?);
             } else {
+                findings.extend(Box::pin(decoding_finding(admin, target, &inspection)).await);
                 findings.extend(facts.wal(target, &inspection));
                 findings.extend(facts.standbys(admin.version(), target, &inspection));
             }

@@ -123,6 +123,12 @@ impl Error {
     pub fn is_session_over(&self) -> bool {
         self.condition() == Some(Condition::SessionOver)
     }
+
+    /// Whether the walsender has failed with an internal error. If that is repeated, the slot can probably never continue.
+    #[doc(hidden)]
+    pub fn is_decoding_failure(&self) -> bool {
+        self.condition() == Some(Condition::Decoding)
+    }
 }
 
 /// Whether a 42501 error is caused by row-level security. These words are added to a translated message.

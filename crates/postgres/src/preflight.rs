@@ -12,13 +12,14 @@ pub(crate) mod relay_row;
 pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod schema_level;
+pub(crate) mod server_faults;
 pub(crate) mod source_kind;
 pub(crate) mod standbys;
 pub mod tables;
 mod unread_slots;
 pub(crate) mod untrusted_code;
 
-pub(crate) use coverage::{coverage, record_slot_gap};
+pub(crate) use coverage::coverage;
 pub use local_times::{check_event_times, check_time_column};
 pub(crate) use local_times::{local_zone, with_default_zone};
 pub(crate) use own_tables::own_table_problems;
@@ -28,6 +29,7 @@ pub use restore::{has_moved_since, is_restored, record_polled_timeline, repair_e
 pub use run::{check, check_polling, inspect};
 pub(crate) use run::{inspect_catalog, record_checkpoint, record_coverage, record_slot};
 pub use schema_level::{require_current_schema, require_set_up};
+pub use server_faults::known_server_fault;
 pub use source_kind::{confirmed, has_polling_triggers, require_source, source, source_end, source_identity};
 pub(crate) use source_kind::{
     end_of, has_own_table, has_polling_schema, position, require_direct_connection, source_for, wal_end,

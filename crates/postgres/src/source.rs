@@ -1,7 +1,8 @@
 //! The event sources. Each presents outbox rows as the same [`postrider_relay::Frame`]s.
 //!
 //! A relay reads either a replication slot ([`wal`]) or a table that triggers fill ([`polling`]). A [`backfill`]
-//! sends the rows that either has missed, and [`failover`] decides whether a slot is still usable after a promotion.
+//! sends the rows that either has missed. [`failover`] judges the position of a slot after a promotion, and [`proof`] checks
+//! that a slot decodes everything after its position.
 //!
 //! # Behaviour of PostgreSQL that shaped the design
 //!
@@ -35,10 +36,11 @@
 //! - A small `Bytes` slice keeps its whole read buffer alive, so messages copy their data out of the frame.
 
 pub(crate) mod backfill;
-mod copied_slot;
 pub(crate) mod failover;
 pub mod handover;
+mod peek;
 pub(crate) mod polling;
+mod proof;
 pub(crate) mod wal;
 pub mod watch;
 
@@ -49,12 +51,13 @@ pub(crate) use backfill::{backfill_slot, capture_rows, create_slot_with_backfill
 pub use backfill::{
     count_backfill, finish_backfill, has_started_backfill, is_backfill_order_approximate, measure_backfill,
 };
-pub use copied_slot::wait_for_decoding;
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;
+pub use proof::{SlotProof, prove_slot, record_skipped_events};
 pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
+pub use wal::diagnose::{check_decodable, undecodable_slot};
 pub use wal::slot_stream::Replaced;
 pub use wal::streamed::definitions::{Obstacle, streaming_obstacle};
 pub use wal::streamed::statuses::have_transactions_ended;

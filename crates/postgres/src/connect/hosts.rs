@@ -27,6 +27,11 @@ const WATCH_RECONNECT: Duration = Duration::from_secs(2);
 /// The pause between the logins that show where a session's own address leads. Two of them fit in 30 s. They rarely
 /// coincide with the relay's other periodic logins, which may need the last free connection.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(13);
+/// After a login has reached another primary, the next ones follow after this pause.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many such logins in a row, the address has left the session's server. An address that chooses between two
+/// servers at random causes that once in a million times.
+const STRAY_LOGINS: u32 = 20;
 
 impl Admin {
     /// Connects to all hosts concurrently and keeps the primary with the highest timeline. The order of the hosts
@@ -70,6 +75,7 @@ impl Admin {
     /// on a higher timeline. Logs a warning about any other second primary.
     pub fn wait_until_superseded(&self) -> impl Future<Output = String> + use<> {
         let server = &self.0.server;
+        server.timelines.set_stray_address(None);
         let host = server.hosts.iter().find(|host| self.is_connected_to(host)).cloned();
         let moved = self
             .0
@@ -195,10 +201,13 @@ async fn watch_host(server: Server, endpoint: String, ours: Primary, host: Host)
 
 /// Logs in to `host`, the address of `ours`, until it leads to a primary on a higher timeline. An open connection
 /// cannot show that, because it stays with its server when a DNS name or a proxy moves.
+///
+/// If the address keeps leading to any other primary, either that or the session's server is the wrong one. The session
+/// continues, and [`Server::stray_address`] reports the doubt.
 async fn watch_address(server: Server, ours: Primary, host: Host) -> String {
-    let mut has_warned = false;
+    let (mut has_warned, mut stray_logins, mut pause) = (false, 0_u32, ADDRESS_INTERVAL);
     loop {
-        sleep(ADDRESS_INTERVAL).await;
+        sleep(std::mem::replace(&mut pause, ADDRESS_INTERVAL)).await;
         // A refused login or a standby proves nothing about the session's server.
         let Ok(admin) = Admin::connect_host(&server, &host).await else { continue };
         let Some(theirs) = &admin.0.primary else { continue };
@@ -207,12 +216,27 @@ async fn watch_address(server: Server, ours: Primary, host: Host) -> String {
             return format!("{host} now leads to a server that was promoted to timeline {}", theirs.timeline);
         }
         // A session behind a pooler can outlast a restart of its server.
-        let is_ours = *theirs == ours || (admin.0.client.pooled && theirs.has_timeline_of(&ours));
-        if !is_ours && !std::mem::replace(&mut has_warned, true) {
+        if *theirs == ours || (admin.0.client.pooled && theirs.has_timeline_of(&ours)) {
+            stray_logins = 0;
+            server.timelines.set_stray_address(None);
+            continue;
+        }
+        if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 "{host} has led to another primary, which is not on a higher timeline of this cluster; the relay keeps \
                  its session, so restart it if it should use that server"
             );
+        }
+        stray_logins = stray_logins.saturating_add(1);
+        if stray_logins < STRAY_LOGINS {
+            pause = RECHECK_INTERVAL;
+        } else if stray_logins == STRAY_LOGINS {
+            let problem = format!(
+                "{host} keeps leading to another primary than the one that this relay reads, and events written there \
+                 are not delivered; restart the relay if the application uses that server, and otherwise correct the address"
+            );
+            tracing::warn!("not ready: {problem}");
+            server.timelines.set_stray_address(Some(problem));
         }
     }
 }

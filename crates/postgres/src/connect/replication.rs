@@ -1,9 +1,12 @@
 //! A replication connection, which tokio-postgres does not support (PostgreSQL manual, "Streaming Replication
 //! Protocol").
 
+use std::time::Duration;
+
 use bytes::{Buf as _, Bytes, BytesMut};
 use pgwire_replication::protocol::framing::write_query;
 use postgres_protocol::message::frontend;
+use tokio::time::timeout;
 
 use super::admin::Admin;
 use super::authentication::{Expected, Login};
@@ -11,6 +14,9 @@ use super::encoding::Encoding;
 use super::session_settings;
 use super::socket::Socket;
 use super::wire::{self, Reader, WireError};
+
+/// How long to wait for a walsender to exit. A proxy may keep the connection open for longer.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The values of a result row in text format.
 pub(crate) type TextRow = Vec<Option<Bytes>>;
@@ -65,21 +71,31 @@ impl ReplicationConnection {
         self.read_result().await
     }
 
-    /// Runs an SQL statement, passes the body of each notice to `on_notice`, and closes the connection.
+    /// Runs a statement, passes the body of each notice to `on_notice`, and ends the session. The server closes the connection
+    /// only when the walsender has exited, so the session's slots and its place among the walsenders are then free.
     pub(crate) async fn read_notices(
         mut self,
         statement: &str,
         mut on_notice: impl FnMut(&[u8]),
     ) -> Result<(), WireError> {
         write_query(&mut self.socket, statement).await?;
-        loop {
-            let message = self.reader.read_with_notices(&mut self.socket).await?;
-            match message.tag {
-                b'N' => on_notice(&message.payload),
-                b'Z' => return Ok(()),
-                _ => {}
+        let result = loop {
+            match self.reader.read_with_notices(&mut self.socket).await {
+                Ok(message) if message.tag == b'N' => on_notice(&message.payload),
+                Ok(message) if message.tag == b'Z' => break Ok(()),
+                Ok(_) => {}
+                Err(error) => break Err(error),
             }
+        };
+        let terminate = |out: &mut BytesMut| {
+            frontend::terminate(out);
+            Ok(())
+        };
+        if wire::send(&mut self.socket, terminate).await.is_ok() {
+            let closed = async { while self.reader.read_with_notices(&mut self.socket).await.is_ok() {} };
+            timeout(EXIT_TIMEOUT, closed).await.ok();
         }
+        result
     }
 
     /// Runs `START_REPLICATION`, and returns the socket once the server has begun to stream.

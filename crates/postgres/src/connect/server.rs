@@ -119,6 +119,13 @@ impl Server {
         Server { on_slow_call: Some(on_slow_call), ..self }
     }
 
+    /// Describes the problem while the address of the latest session keeps leading to another primary. It is found by
+    /// [`Admin::wait_until_superseded`](crate::Admin::wait_until_superseded).
+    #[doc(hidden)]
+    pub fn stray_address(&self) -> Option<String> {
+        self.timelines.stray_address()
+    }
+
     pub(crate) fn pooler_detected(&self) -> bool {
         self.pooler_found.get().is_some()
     }

@@ -56,6 +56,8 @@ pub(crate) struct Timelines {
     highest: Arc<Mutex<HashMap<i64, i32>>>,
     /// Whether a login has found the WAL functions unavailable. Clones share it.
     pub(super) is_unreadable: Arc<AtomicBool>,
+    /// Set while the address of the latest session keeps leading to another primary. Clones share it.
+    stray_address: Arc<Mutex<Option<String>>>,
     /// If set, only this cluster and timeline are accepted.
     pub(crate) pinned: Option<Primary>,
 }
@@ -67,5 +69,13 @@ impl Timelines {
         let highest = timelines.entry(primary.system_identifier).or_default();
         *highest = primary.timeline.max(*highest);
         *highest
+    }
+
+    pub(super) fn stray_address(&self) -> Option<String> {
+        self.stray_address.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_stray_address(&self, problem: Option<String>) {
+        *self.stray_address.lock().unwrap_or_else(PoisonError::into_inner) = problem;
     }
 }

@@ -1,4 +1,5 @@
-//! Findings about what can make the relay lose its slot: the limit on retained WAL, and a failover to another server.
+//! Findings about what can make the relay lose its slot: the limit on retained WAL, a failover to another server, and WAL
+//! that the server does not decode.
 
 use futures_util::future::join_all;
 use postrider_relay::Lsn;
@@ -13,6 +14,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::standbys::StandbyFacts;
+use crate::source;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
 use crate::sql::target::RelayTarget;
 
@@ -169,6 +171,23 @@ fn slot_filling(target: &RelayTarget, inspection: &Inspection) -> Option<Finding
     })
 }
 
+/// Reports a slot that skips events or cannot be decoded. A slot that a relay is reading has been checked by that relay.
+pub(super) async fn decoding_finding(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Option<Finding> {
+    if inspection.check(target).is_err() || inspection.slot_holder().is_some() {
+        return None;
+    }
+    if let Err(problem) = source::check_decodable(admin, target, inspection).await {
+        return Some(Finding::fatal(problem));
+    }
+    // Other findings report why a replication connection fails.
+    let problem = source::prove_slot(admin, target, inspection, None).await.ok()?.gap(target, inspection)?;
+    Some(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) })
+}
+
 /// Formats a duration like `3 h 10 m`.
 fn format_duration(seconds: i64) -> String {
     match (seconds / 3600, seconds / 60 % 60) {
@@ -229,6 +248,12 @@ async fn check_host(admin: &Admin, host: &Host, slot: Option<&str>) -> Result<Op
         return Ok((theirs != ours).then(|| Finding::warning(FindingCode::TwoPrimaries, what, TWO_PRIMARIES)));
     }
     let Some(slot) = slot else { return Ok(None) };
+    if !other.0.logical {
+        let what = format!("wal_level is too low on the standby {host}");
+        let why = "if it is promoted, the relay cannot run, and the events written there must be recovered from the outbox \
+            table; set wal_level = logical on that standby too, and restart it";
+        return Ok(Some(Finding::warning(FindingCode::StandbySlot, what, why)));
+    }
     let rows = other.query("read the slot", Operation::Relay, STANDBY_SLOT, &[slot]).await?;
     let needs_recovery = "if it is promoted, undelivered events must be recovered from the outbox table; check \
                           the slot synchronization of PostgreSQL or your cluster manager";

@@ -6,6 +6,7 @@
 use std::fmt;
 
 const SESSION_OVER: &str = "the server has ended our session: ";
+const DECODING: &str = "decode the WAL: ";
 const SQLSTATE: &str = " (SQLSTATE ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,19 +15,25 @@ pub(crate) enum Condition {
     Server(SqlState),
     /// The slot or the lease no longer belongs to this session.
     SessionOver,
+    /// The walsender has failed with an internal error.
+    Decoding,
 }
 
 impl Condition {
-    pub(super) fn attach_to(self, message: impl fmt::Display) -> String {
+    pub(crate) fn attach_to(self, message: impl fmt::Display) -> String {
         match self {
             Self::Server(SqlState(code)) => format!("{message}{SQLSTATE}{})", code.escape_ascii()),
             Self::SessionOver => format!("{SESSION_OVER}{message}"),
+            Self::Decoding => format!("{DECODING}{message}"),
         }
     }
 
     pub(super) fn of(text: &str) -> Option<Self> {
         if text.starts_with(SESSION_OVER) {
             return Some(Self::SessionOver);
+        }
+        if text.starts_with(DECODING) {
+            return Some(Self::Decoding);
         }
         SqlState::parse(text.strip_suffix(')')?.rsplit_once(SQLSTATE)?.1).map(Self::Server)
     }

@@ -93,8 +93,8 @@ impl Inspection {
         }
         let what = format!("wal_level is {}", self.wal_level);
         let why = format!(
-            "a slot needs wal_level = logical; the setting takes effect when the server is restarted, \
-             so restart it after the first step; {POLLING_HINT}"
+            "a slot needs wal_level = logical, also on every standby that may be promoted; the setting takes effect when \
+             the server is restarted, so restart it after the first step; {POLLING_HINT}"
         );
         let problem = FatalProblem::new(Reason::WalLevel, what, why).fix(cloud::decode(self.provider));
         let init = match self.source() {

@@ -7,6 +7,7 @@
 //! With polling, the triggers take the place of the publication, and [`PollerFacts`] completes the result.
 
 pub(crate) mod gap;
+pub(crate) mod slot_gap;
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -213,16 +214,6 @@ impl Coverage {
     fn roots(&self) -> impl Iterator<Item = &Relation> {
         self.relations.iter().filter(|relation| relation.root)
     }
-}
-
-/// Records everything since the last checkpoint as a gap of all tables, if the slot's row satisfies the SQL
-/// `condition`.
-pub(crate) async fn record_slot_gap(admin: &Admin, slot: &str, condition: &str) -> Result<(), Error> {
-    let statement = format!(
-        "update postrider.relay set gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()
-         where slot = $1 and {condition}"
-    );
-    admin.execute("record the gap", Operation::Relay, &statement, slot).await.map(drop)
 }
 
 /// Checks coverage. Returns `None` if the slot is not recorded. Requires `sql/coverage.sql`.

@@ -12,6 +12,7 @@ use postrider_relay::Lsn;
 use crate::connect::admin::Admin;
 use crate::error::{FatalProblem, Reason};
 use crate::preflight::checks::{INIT, RECOVER};
+use crate::preflight::coverage::slot_gap::SlotGap;
 use crate::preflight::inspect::{Inspection, RelayRow, SlotFacts};
 use crate::sql::quote::{literal, quoted};
 use crate::sql::target::RelayTarget;
@@ -73,8 +74,9 @@ fn set_delivered(admin: &Admin, lsn: Option<Lsn>) -> String {
 /// The first checkpoint is the slot's `catalog_xmin`. If an earlier slot had the same name, the transactions
 /// since that slot's last checkpoint are recorded as a gap. If the relay has run, the statement ensures that
 /// `drained_at` is not null. Otherwise `init` would treat that relay as new.
-pub(crate) const WRITE: &str = "
-insert into postrider.relay as r
+pub(crate) fn write() -> String {
+    format!(
+        "insert into postrider.relay as r
   (slot, publication, publication_oid, system_identifier, timeline, slot_lsn, watermark, stats_epoch,
    confirmed_xid, confirmed_at)
 select s.slot_name, p.pubname, p.oid::bigint, (select system_identifier::text from pg_control_system()),
@@ -91,9 +93,10 @@ on conflict (slot) do update set
   decoded_txns = 0, stats_epoch = excluded.stats_epoch,
   confirmed_xid = excluded.confirmed_xid, confirmed_at = excluded.confirmed_at,
   existing_rows = null, existing_sent = null, existing_lsn = null,
-  gap_from = case when r.system_identifier = excluded.system_identifier
-    then coalesce(r.gap_from, r.confirmed_xid, '0') else '0' end,
-  gap_to = pg_current_xact_id()";
+  {}",
+        SlotGap::Recreated.assignments()
+    )
+}
 
 /// Clears the exact position and updates the timeline when a relay starts streaming slot $1. The slot's current
 /// position is kept as `delivered_lsn`, if the table has that column.

@@ -176,7 +176,7 @@ pub async fn check(admin: &Admin, target: &RelayTarget, walsender: Option<i32>) 
     Ok(inspection)
 }
 
-/// Records the target's slot in `postrider.relay`. See [`relay_row::WRITE`].
+/// Records the target's slot in `postrider.relay`. See [`relay_row::write`].
 pub(crate) async fn record_slot(
     admin: &Admin,
     operation: Operation,
@@ -184,7 +184,7 @@ pub(crate) async fn record_slot(
 ) -> Result<(), Error> {
     let names = [target.slot(), target.publication()];
     renumber_restored_rows(admin, target.slot()).await?;
-    admin.query("record the slot", operation, relay_row::WRITE, &names).await.map(drop)
+    admin.query("record the slot", operation, &relay_row::write(), &names).await.map(drop)
 }
 
 /// Stores the coverage if it has changed, and updates `inspection`.

@@ -64,6 +64,11 @@ impl StandbyFacts {
         Some(self.required_slots.iter().find(|slot| slot.received < Some(lsn))?.describe("lags behind"))
     }
 
+    /// Whether `synchronized_standby_slots` is set.
+    pub(crate) fn has_required_slots(&self) -> bool {
+        !self.required_slots.is_empty()
+    }
+
     /// Whether commits can wait for a synchronous standby.
     pub(crate) fn has_synchronous(&self) -> bool {
         !self.synchronous_names.is_empty()

@@ -25,6 +25,8 @@ pub(super) const LOCK: &str = "select pg_advisory_xact_lock(hashtextextended('po
 /// to yield.
 const LOCK_TIMEOUTS: [&str; 5] = ["700ms", "700ms", "700ms", "700ms", "1500ms"];
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
+const BLOCKED: &str =
+    "get a lock, which an open or a prepared transaction holds (see pg_stat_activity and pg_prepared_xacts)";
 
 /// Lists the owners of the schema `postrider` and its objects.
 const OWNERS_OF_SCHEMA: &str = "
@@ -79,7 +81,10 @@ pub(super) async fn apply(admin: &Admin, plan: &[Planned], command: &str) -> Res
             result => return result,
         }
     }
-    try_apply(admin, plan, command, last).await
+    match try_apply(admin, plan, command, last).await {
+        Err(error) if error.is_conflict() => Err(Error::Outage(format!("{BLOCKED}: {error}"))),
+        result => result,
+    }
 }
 
 async fn try_apply(admin: &Admin, plan: &[Planned], command: &str, lock_timeout: &str) -> Result<(), Error> {

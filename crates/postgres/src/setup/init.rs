@@ -64,11 +64,9 @@ pub async fn init_plan(
     plan.push(Planned {
         object: record_of(target),
         present: inspection.slot.is_some() && inspection.record.is_some(),
-        sql: relay_row::WRITE
+        sql: relay_row::write()
             .replace("$1::text", &literal(target.slot()))
-            .replace("$2::text", &literal(target.publication()))
-            .trim()
-            .to_owned(),
+            .replace("$2::text", &literal(target.publication())),
         needs: Needs::Schema,
     });
     Ok(plan)

@@ -14,6 +14,7 @@ use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::Mode;
 use crate::preflight::coverage::gap::{Gap, update_gaps};
+use crate::preflight::coverage::slot_gap::SlotGap;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::wal::create_slot::SlotOptions;
@@ -23,7 +24,7 @@ use crate::sql::target::RelayTarget;
 use crate::{preflight, source};
 
 const WRITERS_POLL: Duration = Duration::from_millis(100);
-/// The time for checking a promoted slot, in addition to the wait for open transactions.
+/// The time for checking the slot, in addition to the wait for open transactions.
 const DECODING_GRACE: Duration = Duration::from_secs(10);
 
 /// What needs to be recovered, and how.
@@ -76,7 +77,7 @@ pub async fn repair(
         return Err(Error::Standby { pid: Some(pid) });
     }
     if recovery.slot == SlotRepair::Keep {
-        let decoding = Box::pin(source::wait_for_decoding(admin, target, &inspection, None));
+        let decoding = Box::pin(source::record_skipped_events(admin, target, &inspection, None));
         tokio::time::timeout(options.wait.saturating_add(DECODING_GRACE), decoding).await.map_err(|_| {
             let why = "the server needs open transactions to end before it has a snapshot; end them, or raise --wait";
             FatalProblem::new(Reason::OpenTransactions, "the slot does not decode yet", why).fix(RECOVER)
@@ -84,7 +85,7 @@ pub async fn repair(
     }
     // Record the gap first, so that it survives a crash and covers tables that have left the outbox.
     if recovery.backfill.delivered.as_ref().is_some_and(|delivered| delivered.transaction().is_some()) {
-        preflight::record_slot_gap(admin, target.slot(), "true").await?;
+        SlotGap::Recovering.record(admin, target.slot()).await?;
         if inspection.is_upgraded() {
             let statement = if inspection.has_coverage {
                 include_str!("recover/record_upgrade.sql")
@@ -115,7 +116,7 @@ async fn can_copy(admin: &Admin, target: &RelayTarget) -> Result<bool, Error> {
 
 /// Records everything since the last checkpoint as a gap, because another client has moved the slot.
 pub async fn record_moved_slot(admin: &Admin, slot: &str) -> Result<(), Error> {
-    preflight::record_slot_gap(admin, slot, "true").await
+    SlotGap::Moved.record(admin, slot).await
 }
 
 /// Closes the gaps for which `dismiss` returns true, without sending their rows. Returns those gaps.

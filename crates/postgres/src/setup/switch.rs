@@ -26,7 +26,6 @@ use crate::preflight::inspect::Inspection;
 use crate::preflight::source_kind::Source;
 use crate::source::backfill::Backfill;
 use crate::source::backfill::selection::DeliveredBefore;
-use crate::source::failover::Continuity;
 use crate::source::wal::create_slot::SlotOptions;
 use crate::source::wal::progress::Progress;
 use crate::sql::quote::{comma_list, double_quoted, literal, quoted};
@@ -66,11 +65,7 @@ pub async fn switch_to_polling(
     } else {
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
         // A slot that skips its pending events would look as if it had none.
-        let delivered = inspection.stored_delivered_lsn();
-        if Box::pin(source::wait_for_decoding(admin, target, inspection, delivered)).await? {
-            if !source::adopt_slot(admin, target, inspection, Continuity::Gap).await? {
-                return Err(Error::outage(SWITCH, "the slot has changed meanwhile"));
-            }
+        if Box::pin(source::record_skipped_events(admin, target, inspection, None)).await?.is_some() {
             preflight::inspect(admin, target).await?.check_no_gap(target)?;
         }
         None

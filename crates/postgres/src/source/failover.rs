@@ -3,7 +3,7 @@
 //!
 //! On a promoted server, the rule is `confirmed_flush_lsn <= min(last position known delivered, switch point)`. Neither
 //! the slot's `synced` flag nor a position before the switch point is enough, because the slot may have been created or
-//! advanced past events that no relay has read. The slot must also be able to decode from there, which `copied_slot` checks.
+//! advanced past events that no relay has read. The slot must also be able to decode from there, which `proof` checks.
 
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
 use crate::error::{Error, Reason};
+use crate::preflight::coverage::slot_gap::SlotGap;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::restore::renumber_restored_rows;
 use crate::sql::quote::literal;
@@ -118,19 +119,17 @@ pub async fn adopt_slot(
     else {
         return Ok(false);
     };
-    let (delivered, gap) = match continuity {
-        Continuity::Proven(delivered) => (delivered, ""),
-        Continuity::Upgraded => (position, ""),
-        Continuity::Gap if inspection.has_same_xids() => {
-            (position, ", gap_from = coalesce(gap_from, confirmed_xid, '0'), gap_to = pg_current_xact_id()")
+    let delivered = if let Continuity::Proven(delivered) = continuity { delivered } else { position };
+    let mut gap = String::new();
+    if continuity == Continuity::Gap {
+        let has_same_xids = inspection.has_same_xids();
+        gap = format!(", {}", SlotGap::Adopted { has_same_xids }.assignments());
+        if !has_same_xids {
+            // The checkpoint and the position of an unfinished backfill also belong to the other cluster.
+            gap += ", confirmed_xid = null,
+               existing_lsn = case when existing_lsn is not null then s.confirmed_flush_lsn - 1 end";
         }
-        // The position of an unfinished backfill also belongs to the other cluster.
-        Continuity::Gap => (
-            position,
-            ", gap_from = '0', gap_to = pg_current_xact_id(), confirmed_xid = null,
-               existing_lsn = case when existing_lsn is not null then s.confirmed_flush_lsn - 1 end",
-        ),
-    };
+    }
     renumber_restored_rows(admin, target.slot()).await?;
     let coverage = inspection.reset_coverage_after_upgrade();
     let statement = format!(
@@ -210,6 +209,11 @@ impl TimelineHistory {
     pub fn timeline_at(&self, lsn: Lsn) -> u32 {
         let index = self.ancestors.partition_point(|(_, switch_point)| *switch_point <= lsn);
         self.ancestors.get(index).map_or(self.current, |(timeline, _)| *timeline)
+    }
+
+    /// Whether no other timeline lies between `timeline` and the current one. The numbers can show that without a history.
+    pub(super) fn directly_follows(&self, timeline: u32) -> bool {
+        self.current == timeline + 1 || self.ancestors.last().is_some_and(|(parent, _)| *parent == timeline)
     }
 
     /// Where the server left `timeline`, or `None` if that is not an ancestor.
@@ -298,6 +302,19 @@ mod tests {
             let known =
                 DeliveredPosition { system_identifier: cluster.to_owned(), timeline, lsn, quarantine_lsn };
             assert_eq!(known.after_promotion("7", &history), expected.map(Lsn), "{case}");
+        }
+    }
+
+    #[test]
+    fn only_a_timeline_in_the_history_lies_between_two_others() {
+        for (case, current, file, expected) in [
+            ("one promotion", 2, "1 0/100", true),
+            ("one promotion without its file", 2, "", true),
+            ("timeline 2 was abandoned", 3, "1 0/100", true),
+            ("two promotions", 3, "1 0/100\n2 0/200", false),
+            ("the file is missing", 3, "", false),
+        ] {
+            assert_eq!(TimelineHistory::parse(current, file).directly_follows(1), expected, "{case}");
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) mod acknowledged;
 mod arrivals;
 pub(crate) mod create_slot;
 mod decode;
-mod diagnose;
+pub(crate) mod diagnose;
 pub(crate) mod progress;
 mod read_position;
 mod reader;

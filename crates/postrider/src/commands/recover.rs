@@ -6,6 +6,7 @@
 use std::process::ExitCode;
 
 use postrider_postgres::internal::preflight::{self, Intent, tables};
+use postrider_postgres::internal::source::SlotProof;
 use postrider_postgres::internal::{Skipped, setup, source};
 use postrider_postgres::{
     Admin, BackfillProgress, DeliveredBefore, Error, Inspection, Recovery, RelayTarget, SlotRepair,
@@ -17,6 +18,7 @@ use crate::cli::Recover;
 use crate::config::{Config, build};
 use crate::output::table::{count, escape};
 use crate::output::{notice, print, report};
+use crate::run::recovery::driver::Seen;
 use crate::run::recovery::plan::{Policy, Step};
 
 /// Resumes an interrupted backfill, then repairs the slot and its gaps.
@@ -46,7 +48,7 @@ pub(crate) async fn recover(config: &Config, args: &Recover) -> anyhow::Result<E
         (step, seen) = driver.preview(&admin, &target).await?;
     }
     if step == Step::Done {
-        return report_healthy(&seen.inspection, &target, interrupted);
+        return report_no_gap(&admin, &target, &seen, interrupted).await;
     }
     let Some(recovery) = driver.recovery_at(step, &seen) else { return Err(seen.into_error().into()) };
     let inspection = seen.inspection;
@@ -96,20 +98,22 @@ fn report_interrupted_backfill(args: &Recover) -> anyhow::Result<ExitCode> {
     Ok(exit_code(!args.dismiss))
 }
 
-/// Says that nothing is left to recover, or fails if a configured table is not read.
-fn report_healthy(
-    inspection: &Inspection,
+/// Says that nothing is left to recover. Fails if a configured table is not read, or if the slot cannot be decoded.
+async fn report_no_gap(
+    admin: &Admin,
     target: &RelayTarget,
+    Seen { inspection, proof, .. }: &Seen,
     has_resumed: bool,
 ) -> anyhow::Result<ExitCode> {
     tables::check_all_are_read(inspection, target).map_err(Error::from)?;
-    if matches!(inspection.source(), SourceFacts::Wal(_)) && inspection.awaits_adoption(target) {
-        notice(
-            "the server was promoted: postrider run checks whether the slot has its snapshot, and may record a gap",
-        );
+    Box::pin(source::check_decodable(admin, target, inspection)).await.map_err(Error::from)?;
+    if let Some(SlotProof::Unproven(why)) = proof {
+        notice(&format!("nothing proves that the slot decodes every event, because {why}"));
     }
-    let healthy = format!("{} is healthy: there is nothing to recover\n", inspection.source_name(target));
-    print(if has_resumed { "next: postrider run\n" } else { &healthy })?;
+    let is_proven = inspection.poller().is_some() || *proof == Some(SlotProof::Proven);
+    let state = if is_proven { "is healthy" } else { "has no recorded gap" };
+    let no_gap = format!("{} {state}: there is nothing to recover\n", inspection.source_name(target));
+    print(if has_resumed { "next: postrider run\n" } else { &no_gap })?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use postrider_postgres::internal::preflight::tables;
 use postrider_postgres::internal::setup::own_poller;
 use postrider_postgres::internal::source::watch::Watch;
-use postrider_postgres::internal::{doctor, marking};
+use postrider_postgres::internal::{doctor, marking, preflight};
 use postrider_postgres::{
     Admin, Error, FatalProblem, Inspection, LeaseHolder, RelayTarget, Server, TimelineHistory,
 };
@@ -176,6 +176,9 @@ async fn check_at_startup(
     sends_backfill: bool,
 ) -> Result<(), Error> {
     inspection.check_columns(target)?;
+    if let Some(fault) = preflight::known_server_fault(inspection) {
+        warn!("{fault}");
+    }
     doctor::check_filter_values(admin, target).await?;
     Box::pin(own_poller::check_first_start(admin, target, inspection)).await?;
     if !sends_backfill {

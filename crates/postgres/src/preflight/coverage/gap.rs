@@ -31,7 +31,7 @@ pub struct Gap {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum GapCause {
-    /// The slot was lost, replaced or moved.
+    /// The slot was lost, replaced or moved, or may have skipped events for another reason.
     SlotReplaced,
     /// The publication, or the table's membership in it, changed.
     PublicationChanged,

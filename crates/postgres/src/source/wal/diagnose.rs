@@ -1,17 +1,58 @@
 //! Finds out why a walsender has failed, and whether a new session can help.
 
+use std::time::Duration;
+
 use tokio::time::timeout;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
 use crate::connect::sqlstate::{self, Operation};
 use crate::connect::wire::WireError;
-use crate::error::{Error, FatalProblem, Reason};
+use crate::error::{Condition, Error, FatalProblem, Reason};
 use crate::preflight;
+use crate::preflight::inspect::Inspection;
+use crate::preflight::server_faults::Fault;
 use crate::preflight::source_kind::Source;
+use crate::source::peek::{Until, peek};
 use crate::source::wal::decode::OpenTransaction;
 use crate::source::wal::unsendable;
 use crate::sql::quote::quoted;
 use crate::sql::target::RelayTarget;
+
+const INTERNAL_ERROR: &str = "XX000";
+/// This message is not translated. It usually means that a row exceeds 1 GiB as text.
+const FAILED_ALLOCATION: &str = "invalid memory alloc request size";
+const REPLACE_SLOT: [&str; 2] = ["postrider slot drop --yes", "postrider recover"];
+/// The limits of [`check_decodable`]. A relay that meets a failure has acknowledged nearly everything before it.
+const CHECKED_CHANGES: u32 = 100_000;
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The problem of a slot at which the server keeps failing. `failure` completes the words "the server fails to".
+pub fn undecodable_slot(target: &RelayTarget, failure: &str) -> FatalProblem {
+    let what = format!("the slot {} cannot continue, because the server fails to {failure}", target.slot());
+    let why = "this is a fault of PostgreSQL, and a newer minor release may be able to read that WAL; otherwise the fix \
+        replaces the slot and sends what is still in the outbox";
+    FatalProblem::new(Reason::SlotLost, what, why).fixes(REPLACE_SLOT)
+}
+
+/// Fails if the server has an internal error while it decodes the next transactions of a slot that nobody reads. The check has
+/// a time limit and ignores other errors, so passing it proves nothing.
+pub async fn check_decodable(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Result<(), FatalProblem> {
+    if inspection.slot.is_none() || inspection.slot_holder().is_some() {
+        return Ok(());
+    }
+    let peeked = peek(admin, target, inspection, Until::Changes(CHECKED_CHANGES), CHECK_TIMEOUT).await;
+    let Some(error @ WireError::Server { code, message }) = &peeked.error else { return Ok(()) };
+    let is_large_row =
+        message.starts_with(FAILED_ALLOCATION) && inspection.server_fault() != Some(Fault::FailedAllocation);
+    if code != INTERNAL_ERROR || is_large_row {
+        return Ok(());
+    }
+    Err(undecodable_slot(target, &Condition::Decoding.attach_to(error)))
+}
 
 /// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`
 /// is the transaction that was being received.
@@ -23,8 +64,12 @@ pub(super) async fn classify_error(
 ) -> Error {
     let outage = || Error::Outage(format!("stream the slot {}: {ended}", target.slot()));
     let WireError::Server { code, message } = ended else { return outage() };
-    // This untranslated message means that a row exceeds 1 GiB as text.
-    let code = if message.starts_with("invalid memory alloc request size") { "54000" } else { code.as_str() };
+    let inspect = async || timeout(QUERY_TIMEOUT, preflight::inspect(admin, target)).await;
+    // A known fault of the server has the same message, but occurs between transactions.
+    let has_allocation_fault = async || matches!(inspect().await, Ok(Ok(server)) if server.server_fault() == Some(Fault::FailedAllocation));
+    let is_large_row =
+        message.starts_with(FAILED_ALLOCATION) && (open.is_some() || !has_allocation_fault().await);
+    let code = if is_large_row { "54000" } else { code.as_str() };
     if sqlstate::is_fatal(Operation::Replicate, code) {
         let error =
             sqlstate::refused("stream the slot", Operation::Replicate, code, message, &admin.0.server);
@@ -41,7 +86,7 @@ pub(super) async fn classify_error(
             (error, _) => error,
         };
     }
-    let inspection = match timeout(QUERY_TIMEOUT, preflight::inspect(admin, target)).await {
+    let inspection = match inspect().await {
         Ok(Ok(inspection)) if !inspection.in_recovery && inspection.source().kind() == Source::Wal => {
             inspection
         }
@@ -57,11 +102,9 @@ pub(super) async fn classify_error(
             let why = "the server lacks WAL that the slot needs, which happens when a slot is \
                 copied to a standby that was created later; the fix replaces the slot and \
                 sends what is still in the outbox";
-            FatalProblem::new(Reason::SlotLost, what, why)
-                .fix("postrider slot drop --yes")
-                .fix("postrider recover")
-                .into()
+            FatalProblem::new(Reason::SlotLost, what, why).fixes(REPLACE_SLOT).into()
         }
+        INTERNAL_ERROR => Error::with_condition(Condition::Decoding, ended),
         "55006" => Error::Standby { pid: inspection.slot_holder() },
         // The slot exists, so the undefined object is the publication as of the slot's position.
         "42704" => {

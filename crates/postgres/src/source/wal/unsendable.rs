@@ -16,6 +16,7 @@ use crate::connect::server_timeouts::LIMIT_IDLE_SESSION;
 use crate::connect::sqlstate::{self, Operation};
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight;
+use crate::preflight::coverage::slot_gap::SlotGap;
 use crate::preflight::inspect::Inspection;
 use crate::sql::quote::{double_quoted, literal};
 use crate::sql::target::RelayTarget;
@@ -127,10 +128,8 @@ pub async fn end_of_undecodable_wal(admin: &Admin, target: &RelayTarget) -> Resu
             low = middle + 1;
         }
     }
-    // A backfill that was copied after that position already includes these transactions.
     let position = Lsn(low);
-    preflight::record_slot_gap(admin, target.slot(), &format!("(existing_lsn >= '{position}') is not true"))
-        .await?;
+    SlotGap::Unpublished { until: position }.record(admin, target.slot()).await?;
     Ok(position)
 }
 

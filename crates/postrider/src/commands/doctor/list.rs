@@ -48,7 +48,7 @@ impl Code {
 
 findings! {
 1 Configuration "configuration" "error"
-    "`postgres.url` or `rabbitmq.url` is missing or invalid, or `http.token_file` cannot be read."
+    "`postgres.url` or `rabbitmq.url` is missing or invalid, `http.token_file` cannot be read, or RabbitMQ refuses `message.reply_to`."
     "Correct the setting that the message names."
 2 PostgresUnreachable "postgres_unreachable" "error"
     "PostgreSQL is unreachable, starting up, out of connections, or a standby. As a warning: only one address of its name is down."
@@ -137,8 +137,8 @@ findings! {
     "The slot does not exist."
     "[`postrider recover`](recovery.md). If there has never been a slot, `postrider slot create`."
 29 SlotLost "slot_lost" "error" [FindingCode::Stop(Reason::SlotLost)]
-    "The server has removed WAL that the slot still needed."
-    "[`postrider recover`](recovery.md)"
+    "The server has removed WAL that the slot still needed, or fails to decode it."
+    "[`postrider recover`](recovery.md). If decoding fails, `postrider slot drop --yes` and then `postrider recover`."
 30 SlotKind "slot_kind" "error" [FindingCode::Stop(Reason::SlotKind)]
     "The slot is physical or temporary, uses another plugin, or belongs to another database. As a warning: a polling \
      relay has an unused slot."
@@ -158,7 +158,7 @@ findings! {
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
 35 Gap "gap" "warning" [FindingCode::Gap]
-    "There is a [gap](recovery.md#gaps), or an outbox table has inheritance children."
+    "There is a [gap](recovery.md#gaps), the slot may skip events, or an outbox table has inheritance children."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
@@ -210,8 +210,8 @@ findings! {
     "Two hosts in `postgres.url` accept writes."
     "Stop the one with the lower timeline."
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
-    "Another host in `postgres.url` is unreachable, has no usable copy of the slot, or has its own slot of that name."
-    "Set up slot synchronization, and drop a former primary's own slot."
+    "Another host in `postgres.url` is unreachable, has too low a `wal_level`, has no usable copy of the slot, or has its own slot of that name."
+    "Raise `wal_level`, set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
      cannot work. As a warning: `outbox.only` disables `recover.auto` or may leave out unsent rows, the settings \
@@ -355,6 +355,9 @@ findings! {
 151 UntrackedSessions "track_activities" "warning"
     "`track_activities` is off, so consumers cannot end the sessions of a frozen process."
     "`alter system set track_activities`"
+152 ServerFault "server_fault" "warning"
+    "This minor release of PostgreSQL has a [known fault](limits.md#faults-of-postgresql) in logical decoding."
+    "Upgrade the server to the release that the message names, or to a later one."
 }
 
 /// Generates the Markdown table for `docs/doctor.md`.

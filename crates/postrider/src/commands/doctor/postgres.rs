@@ -84,6 +84,8 @@ async fn source_findings(admin: &Admin, target: &RelayTarget, config: &Config) -
     findings.extend(warnings(Code::UnreadSlot, unread_slots));
     if let Ok(inspection) = preflight::inspect(admin, target).await {
         findings.extend(warnings(Code::UnreadTable, preflight::tables::warnings(&inspection, target)));
+        findings
+            .extend(warnings(Code::ServerFault, Vec::from_iter(preflight::known_server_fault(&inspection))));
         findings.extend(super::streaming::check(admin, target, config, &inspection).await);
     }
     findings

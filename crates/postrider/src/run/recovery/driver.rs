@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use postrider_postgres::internal::source::SlotProof;
 use postrider_postgres::internal::{preflight, setup, source};
 use postrider_postgres::{
     Admin, Continuity, DeliveredBefore, DeliveredPosition, Error, FatalProblem, Inspection, Progress, Reason,
@@ -45,7 +46,7 @@ pub(crate) struct Driver {
 /// What the process knows and the server does not report.
 #[derive(Clone, Default)]
 struct Memory {
-    /// A slot whose WAL turned out to be missing, although `pg_replication_slots` may show it as valid.
+    /// A slot whose WAL turned out to be missing or undecodable, although `pg_replication_slots` may show it as valid.
     unreadable: Option<(SlotStart, FatalProblem)>,
     /// The latest session was a polling one.
     has_polled: bool,
@@ -53,6 +54,8 @@ struct Memory {
     has_warned: bool,
     /// The configuration has been compared with the recorded relays.
     has_checked_configuration: bool,
+    /// Why the latest check of the slot had no result.
+    unproven: Option<String>,
 }
 
 /// Where decoding of a slot starts. This distinguishes the slot from a replacement with the same name.
@@ -75,6 +78,8 @@ pub(crate) struct Seen {
     pub(crate) problem: Option<FatalProblem>,
     /// The assessment of a promoted slot.
     continuity: Option<Continuity>,
+    /// Whether decoding skips events, if that was checked.
+    pub(crate) proof: Option<SlotProof>,
 }
 
 impl Seen {
@@ -136,7 +141,7 @@ impl Driver {
         (memory.has_polled, memory.has_warned) = (source == Source::Polling, false);
     }
 
-    /// Remembers that streaming from `slot` has failed for lack of WAL.
+    /// Remembers that streaming from `slot` has failed for good.
     pub(crate) fn on_unreadable(&self, slot: SlotStart, problem: FatalProblem) {
         self.memory.lock().unreadable = Some((slot, problem));
     }
@@ -220,7 +225,7 @@ impl Driver {
         let inspection = Box::new(preflight::inspect(admin, target).await?);
         let evidence = self.gather(admin, target, &inspection, delivered).await?;
         let (facts, problem) = Facts::of(&inspection, target, &evidence, Instant::now());
-        Ok((facts, Seen { inspection, problem, continuity: evidence.continuity }))
+        Ok((facts, Seen { inspection, problem, continuity: evidence.continuity, proof: evidence.proof }))
     }
 
     /// Runs the further queries that `inspection` and the policy call for, and warns if the database has gone back.
@@ -269,6 +274,11 @@ impl Driver {
             history = source::timeline_history(admin, target).await?;
         }
         evidence.continuity = is_promoted.then(|| inspection.continuity(delivered, &history));
+        let is_usable = facts.problem.is_none() && evidence.unreadable.is_none();
+        // A promoted slot is checked when it is adopted.
+        if is_usable && facts.holder.or(evidence.blocked_relay).is_none() && !is_promoted {
+            evidence.proof = Box::pin(self.prove(admin, target, inspection)).await?;
+        }
         if delivered.is_some_and(|delivered| delivered.is_rolled_back(inspection, &history)) {
             self.warn_once("the database has gone back: it lacks WAL that this relay has already read");
         } else if matches!(facts.problem, Some(Reason::NoSlot | Reason::SlotElsewhere))
@@ -280,6 +290,32 @@ impl Driver {
             );
         }
         Ok(evidence)
+    }
+
+    /// Checks whether decoding skips events, if the policy depends on that.
+    async fn prove(
+        &self,
+        admin: &Admin,
+        target: &RelayTarget,
+        inspection: &Inspection,
+    ) -> Result<Option<SlotProof>, Error> {
+        if !matches!(self.policy, Policy::Run { source: Source::Wal, .. } | Policy::Recover) {
+            return Ok(None);
+        }
+        let proof = match source::prove_slot(admin, target, inspection, None).await {
+            // The command may need no walsender, and a relay repeats the check.
+            Err(error) if self.policy == Policy::Recover && !inspection.awaits_adoption(target) => {
+                SlotProof::Unproven(format!("the command failed to {error}"))
+            }
+            proof => proof?,
+        };
+        if let SlotProof::Unproven(why) = &proof
+            && self.policy != Policy::Recover
+            && self.memory.lock().unproven.replace(why.clone()).as_ref() != Some(why)
+        {
+            warn!("continuing without proof that the slot decodes every event, because {why}");
+        }
+        Ok(Some(proof))
     }
 
     fn warn_once(&self, what: &str) {
@@ -324,6 +360,7 @@ impl Database for Run<'_> {
                 self.has_lock = true;
             }
             Step::RecordGap => setup::record_moved_slot(admin, slot).await?,
+            Step::RecordSkippedEvents => drop(self.record_skipped_events(seen, None).await?),
             Step::Adopt => self.adopt(seen).await?,
             Step::Measure => return self.measure(seen).await,
             Step::DropSlot => {
@@ -347,6 +384,16 @@ impl Database for Run<'_> {
 }
 
 impl Run<'_> {
+    /// Returns whether a gap was recorded.
+    async fn record_skipped_events(&self, seen: &Seen, delivered: Option<Lsn>) -> Result<bool, Error> {
+        let recording = source::record_skipped_events(self.admin, self.target, &seen.inspection, delivered);
+        let gap = Box::pin(recording).await?;
+        if let Some(gap) = &gap {
+            warn!(timeline = seen.inspection.timeline, "{}: recorded a gap", gap.what);
+        }
+        Ok(gap.is_some())
+    }
+
     async fn adopt(&self, seen: &Seen) -> Result<(), Error> {
         let Seen { inspection, problem, .. } = seen;
         let continuity = match seen.continuity {
@@ -354,15 +401,14 @@ impl Run<'_> {
             None => source::assess_slot(self.admin, self.target, inspection).await?,
         };
         let delivered = if let Continuity::Proven(delivered) = continuity { Some(delivered) } else { None };
-        let may_skip =
-            Box::pin(source::wait_for_decoding(self.admin, self.target, inspection, delivered)).await?;
-        let continuity = if may_skip { Continuity::Gap } else { continuity };
+        let may_skip = self.record_skipped_events(seen, delivered).await?;
         if !source::adopt_slot(self.admin, self.target, inspection, continuity).await? {
             let slot = self.target.slot();
             return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));
         }
         let timeline = inspection.timeline;
-        match (seen.continuity.and(Some(continuity)), problem) {
+        match (seen.continuity, problem) {
+            _ if may_skip => {}
             (Some(Continuity::Gap), _) => {
                 warn!(timeline, "the server was promoted and its slot may skip events: recorded a gap");
             }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use postrider_postgres::internal::source::SlotProof;
 use postrider_postgres::{
     Continuity, DeliveredBefore, FatalProblem, GapCause, Inspection, Reason, RelayTarget, Source,
 };
@@ -17,6 +18,8 @@ pub(crate) struct Facts {
     pub(crate) slot: Slot,
     pub(crate) holder: Option<Holder>,
     pub(crate) promotion: Option<Promotion>,
+    /// The problem is that decoding skips events, although the slot's position is right.
+    pub(crate) skips_events: bool,
     pub(crate) backfill: Option<Backfill>,
     pub(crate) gaps: Option<Gaps>,
     /// Whether a checkpoint from this cluster is stored. A new slot and a copied database have none.
@@ -79,7 +82,7 @@ pub(crate) struct Gaps {
 pub(crate) struct Evidence {
     /// The schema of a polling relay was dropped.
     pub(crate) dropped_schema: Option<FatalProblem>,
-    /// Streaming from this slot has failed for lack of WAL, although the server may show it as valid.
+    /// Streaming from this slot has failed for good, although the server may show it as valid.
     pub(crate) unreadable: Option<FatalProblem>,
     /// The record comes from a dump. It keeps its checkpoint, but all rows have new transaction ids.
     pub(crate) is_restored: bool,
@@ -88,6 +91,8 @@ pub(crate) struct Evidence {
     pub(crate) has_copies: bool,
     /// The assessment of a promoted slot.
     pub(crate) continuity: Option<Continuity>,
+    /// Whether decoding skips events. This is checked only if nothing else is wrong with the slot.
+    pub(crate) proof: Option<SlotProof>,
 }
 
 impl Facts {
@@ -100,6 +105,7 @@ impl Facts {
             slot: if source == Source::Wal { Slot::Readable } else { Slot::Missing },
             holder: None,
             promotion: None,
+            skips_events: false,
             backfill: None,
             gaps: None,
             has_checkpoint: true,
@@ -131,6 +137,9 @@ impl Facts {
             }
             (Some(_), failed) => (Slot::Readable, failed),
         };
+        let skipping = evidence.proof.as_ref().and_then(|proof| proof.gap(target, inspection));
+        let skips_events = skipping.is_some();
+        let failed = failed.or(skipping);
         let (unsent, gaps) = (inspection.check_backfill_done(target).err(), inspection.recoverable_gaps());
         let has = |cause| gaps.iter().any(|gap| gap.cause == cause);
         let reader = inspection.slot.as_ref().and_then(|slot| slot.active_pid).map(Holder::Reading);
@@ -144,6 +153,7 @@ impl Facts {
                 Continuity::Gap => Promotion::Unproven,
                 Continuity::Proven(_) | Continuity::Upgraded => Promotion::Proven,
             }),
+            skips_events,
             backfill: unsent
                 .is_some()
                 .then_some(Backfill::Unsent)

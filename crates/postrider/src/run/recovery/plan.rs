@@ -9,6 +9,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | Another consumer's slot | stop | stop | stop | stop |
 //! | A promotion | wait for proof, adopt | the same | copy, unless it is proven | stop, unless it is proven |
+//! | A slot that skips events | record a gap | the same | keep it, copy | record a gap, stop |
 //! | No slot | stop | measure, create it, copy | create it, copy | copy, switch |
 //! | An invalidated slot | stop | measure, drop it | drop it | copy, switch |
 //! | A slot that another client moved | record a gap, stop | adopt with a gap | keep it, copy | stop |
@@ -61,6 +62,8 @@ pub(crate) enum Step {
     Lock,
     /// Record that another client has moved the slot.
     RecordGap,
+    /// Wait until the slot decodes again, and record what it skips as a gap.
+    RecordSkippedEvents,
     /// Record the slot as it is, with a gap unless it is known to skip nothing.
     Adopt,
     /// Count how many of the rows to recover were probably delivered before.
@@ -231,6 +234,9 @@ pub(crate) fn wanted_step(facts: &Facts, known: &Known, policy: Policy) -> Step 
 fn run(facts: &Facts, known: &Known, auto: bool, may_recover: bool) -> Step {
     if let Some(step) = follow_promotion(facts, known) {
         return step;
+    }
+    if facts.skips_events {
+        return Step::RecordSkippedEvents;
     }
     let is_automatic = may_recover
         && facts.gaps.is_none_or(|gaps| !gaps.has_added_table)

@@ -308,6 +308,9 @@ impl EventSource for Polling {
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
         let State::Active(active) = &self.state else { return None };
+        if let Some(problem) = self.settings.server.stray_address() {
+            return Some((NotReady::Postgres, problem));
+        }
         let limit = self.settings.stalled_after;
         if let Some(writers) = active.stream.blocked_by(limit) {
             let detail = format!(

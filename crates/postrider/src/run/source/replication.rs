@@ -13,6 +13,7 @@
 mod acknowledge;
 mod check;
 mod connect;
+mod decoding_failures;
 mod fallback;
 mod memory;
 mod phase;
@@ -26,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::Listed;
+use postrider_postgres::internal::source::undecodable_slot;
 use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, Server};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
@@ -127,7 +129,11 @@ impl Replication {
 
     /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal. Whether a
     /// problem with the slot is fatal is for the recovery loop to decide.
-    fn fail(&mut self, error: Error) -> SourceEvent {
+    fn fail(&mut self, mut error: Error) -> SourceEvent {
+        let position = self.memory.delivered_lsn();
+        if error.is_decoding_failure() && self.memory.decoding_failures.count(position, Instant::now()) {
+            error = undecodable_slot(&self.settings.target, &error.to_string()).into();
+        }
         match error {
             Error::Stop(problem) => match (problem.reason, self.state.opened_slot()) {
                 (Reason::SlotLost, Some(slot)) => {
@@ -261,7 +267,9 @@ impl EventSource for Replication {
     }
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
-        self.state.session()?.not_ready()
+        let session = self.state.session()?;
+        let stray = self.settings.server.stray_address().map(|problem| (NotReady::Postgres, problem));
+        stray.or_else(|| session.not_ready())
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {

@@ -49,7 +49,7 @@ impl Site {
     async fn wait_settled(&self) -> Result<()> {
         let has_settled = "select count(*) >= (select case source when 'wal' then 3 else 4 end from postrider.relay)
             from pg_stat_activity where usename = 'postrider_relay' and backend_start < now() - interval '2 s'";
-        self.cluster.wait_until(0, has_settled).await
+        self.cluster.wait_until(self.cluster.primary, has_settled).await
     }
 
     /// Promotes the standby, and leaves the former primary running.
@@ -137,6 +137,34 @@ mod extended {
                 Ok((has_active && has_standby).then_some(()))
             })
             .await
+        })
+        .await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_relay_that_has_followed_a_stray_copy_is_not_ready() -> Result<()> {
+        with_both_sources(async |mut site| {
+            let mut relay = site.start_active().await?;
+            site.wait_settled().await?;
+            site.promote().await?;
+            site.move_address();
+            site.expect_delivery(&relay).await?;
+            site.wait_settled().await?;
+
+            // An address that leads to the session's server now and then does not affect readiness.
+            let original = site.cluster.nodes[0].port();
+            site.address.redirect(original);
+            relay.wait_log("has led to another primary", LIMIT).await?;
+            site.move_address();
+            site.wait_logins(1).await?;
+            ensure!(relay.get("/readyz").await?.status == 200, "{}", relay.log_text());
+
+            site.address.redirect(original);
+            relay.wait_reason("postgres", LIMIT).await?;
+            let detail = relay.status().await?["detail"].to_string();
+            ensure!(detail.contains("keeps leading") && detail.contains("restart the relay"), "{detail}");
+            site.move_address();
+            relay.wait_ready(LIMIT).await
         })
         .await
     }

@@ -1,4 +1,4 @@
-//! A slot that was copied without its snapshot skips transactions, although its position is right.
+//! A slot without its snapshot skips transactions, although its position is right.
 
 use anyhow::Result;
 use testenv::relay::Relay;
@@ -6,12 +6,14 @@ use testenv::{LIMIT, PostgresOptions, Stop};
 
 use super::cluster::Cluster;
 
-const DECODER_WAITS: &str = "select bool_or(not granted) from pg_locks where locktype = 'transactionid'";
+pub(super) const DECODER_WAITS: &str =
+    "select bool_or(not granted) from pg_locks where locktype = 'transactionid'";
+pub(super) const DENY_PEEK: &str =
+    "revoke execute on function pg_logical_slot_peek_binary_changes from public";
 
-/// Copies the slot while a transaction is open at its `restart_lsn`. The copy decodes nothing until that has ended. The
-/// transaction is prepared, so that it can outlast a promotion.
-async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
-    let mut cluster = Cluster::with_standby(test, PostgresOptions::default()).await?;
+/// Lets the slot's `restart_lsn` advance while a transaction is open. Without its snapshot, the slot then decodes nothing until
+/// that transaction has ended. It is prepared, so that it can outlast a promotion.
+async fn advance_during_a_transaction(cluster: &mut Cluster) -> Result<Relay> {
     for node in cluster.nodes.iter_mut().rev() {
         node.configure(&[("max_prepared_transactions", "20")])?;
         node.restart(Stop::Fast).await?;
@@ -29,13 +31,28 @@ async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
     })
     .await?;
     open.batch_execute("prepare transaction 'open'").await?;
+    Ok(relay)
+}
+
+/// Copies the slot while a transaction is open at its `restart_lsn`.
+async fn copy_during_a_transaction(test: &str) -> Result<(Cluster, Relay)> {
+    copy_with(test, PostgresOptions::default()).await
+}
+
+async fn copy_with(test: &str, options: PostgresOptions) -> Result<(Cluster, Relay)> {
+    let mut cluster = Cluster::with_standby(test, options).await?;
+    let relay = advance_during_a_transaction(&mut cluster).await?;
     cluster.copy_slot(1).await?;
     Ok((cluster, relay))
 }
 
 /// Promotes the standby while the transaction is open and events are pending.
 async fn promote_during_a_transaction(test: &str) -> Result<Cluster> {
-    let (mut cluster, mut relay) = copy_during_a_transaction(test).await?;
+    promote_with(test, PostgresOptions::default()).await
+}
+
+async fn promote_with(test: &str, options: PostgresOptions) -> Result<Cluster> {
+    let (mut cluster, mut relay) = copy_with(test, options).await?;
     cluster.kill_relay(&mut relay).await?;
     cluster.write().await?;
     cluster.fail_over(1, Stop::Immediate).await?;
@@ -44,7 +61,7 @@ async fn promote_during_a_transaction(test: &str) -> Result<Cluster> {
 
 /// Waits until the decoder waits for the transaction, writes events that it skips, and ends the transaction.
 async fn write_while_the_decoder_waits(cluster: &Cluster) -> Result<()> {
-    cluster.wait_until(1, DECODER_WAITS).await?;
+    cluster.wait_until(cluster.primary, DECODER_WAITS).await?;
     cluster.write().await?;
     cluster.execute("commit prepared 'open'").await
 }
@@ -110,8 +127,8 @@ async fn an_automatic_recovery_sends_the_skipped_events() -> Result<()> {
 async fn a_manual_recovery_waits_for_the_snapshot() -> Result<()> {
     let cluster = promote_during_a_transaction("snapshot_recover").await?;
     let admin = cluster.admin();
-    let output = admin.output(&["recover"]).await?;
-    assert!(output.stderr.contains("postrider run checks whether the slot has its snapshot"), "{output}");
+    let found = admin.expect(&["recover", "--dry-run"]).await?;
+    assert!(found.contains("skips events, because it lacks its snapshot"), "{found}");
 
     // If the slot is ahead of the stored position, `recover` keeps it and no relay checks it later.
     cluster.execute("update postrider.relay set delivered_lsn = '0/1'").await?;
@@ -121,4 +138,64 @@ async fn a_manual_recovery_waits_for_the_snapshot() -> Result<()> {
     tokio::try_join!(admin.expect(&["recover"]), write_while_the_decoder_waits(&cluster))?;
     cluster.deliver(&cluster.start_relay().await?).await?;
     cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promoted_slot_that_cannot_be_checked_has_a_gap_until_it_decodes() -> Result<()> {
+    let mut cluster = promote_during_a_transaction("snapshot_denied").await?;
+    cluster.execute(DENY_PEEK).await?;
+    cluster.env.set("recover.auto", "true");
+    let relay = cluster.program().run()?;
+    relay.wait_log("pg_prepared_xacts", LIMIT).await?;
+    write_while_the_decoder_waits(&cluster).await?;
+    relay.wait_log("recovering automatically", LIMIT).await?;
+    cluster.deliver(&relay).await?;
+    assert!(!relay.log_text().contains("skips no event"), "{}", relay.log_text());
+    cluster.verify_recovered().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_snapshots_cause_one_gap_without_a_promotion() -> Result<()> {
+    let mut cluster = Cluster::single("snapshot_deleted", PostgresOptions::default()).await?;
+    let mut relay = advance_during_a_transaction(&mut cluster).await?;
+    cluster.kill_relay(&mut relay).await?;
+    for file in std::fs::read_dir(cluster.nodes[0].data_folder().join("pg_logical/snapshots"))? {
+        std::fs::remove_file(file?.path())?;
+    }
+    cluster.write().await?;
+    cluster.expect_finding("PR-035", "lacks its snapshot").await?;
+
+    // Without a broker the relay acknowledges nothing, so the slot still lacks its snapshot at every later start.
+    let no_broker = testenv::process::Port::free()?;
+    let url = format!("amqp://127.0.0.1:{}", no_broker.number());
+    let mut relay = cluster.program().set("rabbitmq.url", url).run()?;
+    relay.wait_log("pg_prepared_xacts", LIMIT).await?;
+    write_while_the_decoder_waits(&cluster).await?;
+    relay.wait_log("recorded a gap", LIMIT).await?;
+    cluster.kill_relay(&mut relay).await?;
+    cluster.admin().expect(&["recover"]).await?;
+
+    let relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    assert!(!relay.log_text().contains("recorded a gap"), "{}", relay.log_text());
+    cluster.verify_recovered().await.map(drop)
+}
+
+mod extended {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_failover_slot_that_was_copied_by_hand_is_checked() -> Result<()> {
+        let mut cluster = promote_with("snapshot_failover", PostgresOptions::version(18)?).await?;
+        cluster.set(1, "synchronized_standby_slots", "node0")?;
+        cluster.env.set("recover.auto", "true");
+        let relay = cluster.program().run()?;
+        relay.wait_log("pg_prepared_xacts", LIMIT).await?;
+        write_while_the_decoder_waits(&cluster).await?;
+        relay.wait_log("lacks its snapshot: recorded a gap", LIMIT).await?;
+        cluster.set(1, "synchronized_standby_slots", "")?;
+        cluster.deliver(&relay).await?;
+        assert!(!relay.log_text().contains("skips no event"), "{}", relay.log_text());
+        cluster.verify_recovered().await.map(drop)
+    }
 }

@@ -45,9 +45,11 @@ mod extended {
         assert_eq!(cluster.admin().output(&["slot", "adopt"]).await?.code, Some(2));
         let adopted = cluster.admin().expect(&["slot", "adopt", "--yes"]).await?;
         assert!(adopted.contains("records no gap"), "{adopted}");
-        let end = cluster.deliver(&cluster.start_relay().await?).await?;
+        let mut relay = cluster.start_relay().await?;
+        let end = cluster.deliver(&relay).await?;
         assert_eq!(cluster.verify(end).await?.duplicates, 0);
-        Ok(())
+        cluster.kill_relay(&mut relay).await?;
+        crate::failover::healthy_starts::restart(&cluster, 2).await
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -31,6 +31,9 @@ impl Database for Model {
                 return Ok(Outcome::Measured { rows: 2000, probably_delivered: self.probably_delivered });
             }
             Step::RecordGap => facts.gaps = Some(GAP),
+            Step::RecordSkippedEvents => {
+                (facts.gaps, facts.problem, facts.skips_events) = (Some(GAP), None, false);
+            }
             Step::Adopt => {
                 if facts.promotion.take() != Some(Promotion::Proven) {
                     facts.gaps = Some(GAP);
@@ -40,7 +43,7 @@ impl Database for Model {
             Step::DropSlot => (facts.slot, facts.problem) = (Slot::Missing, Some(Reason::NoSlot)),
             Step::Prepare(_) => {
                 (facts.slot, facts.problem, facts.promotion) = (Slot::Readable, None, None);
-                (facts.gaps, facts.backfill) = (Some(GAP), Some(Backfill::Unsent));
+                (facts.gaps, facts.backfill, facts.skips_events) = (Some(GAP), Some(Backfill::Unsent), false);
             }
             Step::RecordSource(source) => *facts = Facts { at: facts.at, ..Facts::healthy(source) },
             Step::CopyToPolling => *facts = Facts { at: facts.at, ..Facts::healthy(Source::Polling) },
@@ -75,6 +78,7 @@ fn each_situation_takes_its_steps() {
     let (missing, lost) =
         (broken(Slot::Missing, Reason::NoSlot), broken(Slot::Invalidated, Reason::SlotLost));
     let moved = broken(Slot::Readable, Reason::SlotReplaced);
+    let skipping = Facts { skips_events: true, ..moved };
     let gap = Facts { gaps: Some(GAP), ..healthy };
     let (reader, blocked) = (Holder::Reading(1), |is_settled| Holder::Blocked { pid: 1, is_settled });
     let held = |facts, holder| Facts { holder: Some(holder), ..facts };
@@ -101,6 +105,9 @@ fn each_situation_takes_its_steps() {
         (moved, Policy::Adopt, &[Lock, Adopt, Done]),
         (Facts { promotion: Some(Promotion::Proven), ..healthy }, RUN, &[Lock, Adopt, Stream]),
         (Facts { promotion: Some(Promotion::Unproven), ..healthy }, RUN, &[WaitForProof]),
+        (skipping, RUN, &[Lock, Step::RecordSkippedEvents, Stream]),
+        (skipping, AUTO, &[Lock, Step::RecordSkippedEvents, Measure, in_place, SendBackfill]),
+        (skipping, Policy::Recover, &[Lock, keep, Done]),
         (broken(Slot::Foreign, Reason::SlotKind), Policy::Recover, &[Stop]),
         (held(healthy, reader), TO_POLLING, &[RecordSource(Source::Polling), Done]),
         (lost, TO_POLLING, &[Step::CopyToPolling, Done]),

@@ -4,6 +4,7 @@ use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
 
+use super::decoding_failures::DecodingFailures;
 use super::protocol_choice::ProtocolChoice;
 use crate::config::Config;
 
@@ -15,6 +16,7 @@ pub(super) struct Memory {
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
     checks_after_quarantine_job: u8,
     pub(super) protocol: ProtocolChoice,
+    pub(super) decoding_failures: DecodingFailures,
     /// The coverage problems that have been logged, so that a new session does not repeat them.
     pub(super) coverage_warnings: Vec<String>,
     /// The same for the warning about `synchronous_standby_names`.
@@ -27,6 +29,7 @@ impl Memory {
             delivered: None,
             checks_after_quarantine_job: 0,
             protocol: ProtocolChoice::of(config),
+            decoding_failures: DecodingFailures::default(),
             coverage_warnings: Vec::new(),
             synchronous_warning: None,
         }

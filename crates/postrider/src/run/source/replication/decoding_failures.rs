@@ -1,0 +1,55 @@
+//! Tells a slot that the server can never decode from a walsender that has failed once.
+
+use std::time::{Duration, Instant};
+
+use postrider_relay::Lsn;
+
+/// Giving up can lead to replacing the slot, so it takes several failures that are not all part of one brief fault.
+const FAILURES_MIN: u32 = 3;
+const DURATION_MIN: Duration = Duration::from_secs(5);
+
+/// The internal errors of the walsender since the delivered position last changed.
+#[derive(Default)]
+pub(super) struct DecodingFailures {
+    /// The delivered position and the time at the first of them.
+    first: Option<(Lsn, Instant)>,
+    failures: u32,
+}
+
+impl DecodingFailures {
+    /// Counts a failure at the delivered `position`, and returns whether the slot cannot continue.
+    pub(super) fn count(&mut self, position: Lsn, now: Instant) -> bool {
+        match self.first {
+            Some((first, since)) if first == position => {
+                self.failures = self.failures.saturating_add(1);
+                self.failures >= FAILURES_MIN && now.duration_since(since) >= DURATION_MIN
+            }
+            _ => {
+                *self = Self { first: Some((position, now)), failures: 1 };
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_failures_at_one_position_give_the_slot_up() {
+        for (case, failures, expected) in [
+            ("they last", &[(7, 0), (7, 1), (7, 5)][..], true),
+            ("they are brief", &[(7, 0), (7, 1), (7, 2), (7, 4)], false),
+            ("they are few", &[(7, 0), (7, 60)], false),
+            ("delivery has advanced", &[(7, 0), (7, 1), (8, 5), (8, 9)], false),
+        ] {
+            let (mut counter, start) = (DecodingFailures::default(), Instant::now());
+            let mut gives_up = false;
+            for &(position, second) in failures {
+                gives_up |= counter.count(Lsn(position), start + Duration::from_secs(second));
+            }
+            assert_eq!(gives_up, expected, "{case}");
+        }
+    }
+}
