@@ -34,11 +34,21 @@
 --   relations   the observation
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
---   tables      the life cycle of each outbox table, by its configured name. The members of an entry are defined in
---               crates/postgres/src/preflight/tables/life_cycle.rs. This file records when the relay stops reading a table
---               and when it resumes, because that relay may belong to an earlier release.
+--   tables      the life cycle of each outbox table, by its configured name. This file records when the relay stops reading
+--               a table and when it resumes, because that relay may belong to an earlier release. An entry may have:
+--     state          "added" if init lists the table and no relay's configuration has yet, "active" once one has, and
+--                    "removed" if the latest init did not list it
+--     route          {exchange, routing_key}, for a relay whose configuration does not list the table
+--     mapping        a hash of the other settings with which its messages are to be built
+--     unread_from    the transaction from which the relay passes over its rows
+--     existing_from  the transaction from which its rows were unread when init added it
+--     proven_until   every row before this transaction had reached the relay or a gap when init removed the table
+--     is_withdrawn   true if init removed the table while its state was "added"
+--     root           the OID of a table that is not read, which identifies it after a rename
+--     is_written     true once a table that is not read is known to have had a row
 --   mapping     a hash of the settings with which the latest relay builds messages
 --   added       used only by release 0.6, in place of "tables"
+--   without_snapshot  the slot's restart_lsn when a gap was last recorded because decoding lacked its snapshot
 --
 -- postrider.relay.gap_details is an array of gaps, and the columns gap_from and gap_to span all of them. A gap has:
 --   cause       "slot_replaced", "publication_changed", "table_replaced", "table_added", "partition_attached",
@@ -48,6 +58,12 @@
 --   from, to    the half-open range of 64-bit transaction IDs; from is 0 if any row may be affected
 --   at          when the gap was stored; like to, it is absent until then
 --   copied      true once a backfill has copied the gap's rows
+--
+-- A gap is opened in one of two ways:
+--   - store_gaps writes the gaps of tables and triggers. It is called by check_coverage, whose step find_gaps lists the
+--     reasons, by record_lost_captures in polling.sql, and by init when it removes a table that the relay has not read.
+--   - The binary widens gap_from and gap_to if the slot may have skipped events of any table, which is read as "slot_replaced".
+--     crates/postgres/src/preflight/coverage/slot_gap.rs lists the reasons.
 --
 -- Constants:
 --   3           the first normal transaction ID; lower ones are older than every transaction
@@ -255,116 +271,180 @@ $$;
 comment on function postrider.was_repacked is
     'Internal: returns true if REPACK (CONCURRENTLY) created the table''s current storage.';
 
--- The untrusted code would have the current role's privileges. "command" is select, insert, update or delete. "function"
--- is the function that the untrusted role owns, if any.
+-- The threat: the owner of a table can attach code to it, such as a function in an index, a constraint or a trigger.
+-- PostgreSQL runs that code as whichever role uses the table, and some of it already while it plans a SELECT. The owner of an
+-- outbox table could thus act with the privileges of the relay, of an operator, or of the owner of this schema.
 --
--- A role is trusted if it is a member of the current role, or of the role that installed these functions. The binary
--- also runs this query by itself, where the function is not installed, so it must not refer to the schema postrider.
+-- The function lists each object through which "command" on the table "target" would run code that an untrusted role
+-- controls. "command" is select, insert, update or delete. "function" is the function that the untrusted role owns, if any.
+-- A role is trusted if it is a member of the current role, or of the role that installed these functions.
+--
+-- The subqueries answer four questions in turn:
+--   1. Which tables does the statement use, and how?          foreign_keys, reached, relations
+--   2. Which triggers, expressions and types does that use?   triggers, table_expressions, used_types, nested_types, types,
+--                                                             expressions
+--   3. Which functions do those call?                         calls
+--   4. Who can choose the code that runs?                     controlled
+-- A "catalog" and an "id" identify an object for pg_describe_object. A "tree" is a parsed expression as the catalog stores it.
+-- It is searched as text, because the catalog records no dependency on built-in functions.
+--
+-- The binary also runs this query by itself, where the function is not installed. It must therefore remain one query, and
+-- must not refer to the schema postrider.
 create or replace function postrider.untrusted_code(target oid, command text)
 returns table (object text, function text)
 language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
-    -- No catalog may be scanned once for each partition. pg_constraint has no index on confrelid.
-    with recursive foreign_keys as materialized (
+    with recursive
+    -- All foreign keys. No catalog may be scanned once for each partition, and pg_constraint has no index on confrelid.
+    foreign_keys as materialized (
         select conrelid, confrelid, confdeltype from pg_constraint where contype = 'f'),
-    -- "follows_parent" marks a partition whose columns and ancestors are examined with its parent.
+
+    -- Each table that the statement uses, with the command that runs on it. "follows_parent" marks a partition whose columns
+    -- and ancestors are examined with its parent.
     reached (relation, verb, follows_parent) as (
         select target, command, false
         union
         select next.* from reached r, lateral (
-            -- An UPDATE can move a row to another partition.
-            select i.inhrelid, v, true from (
-                select inhrelid from pg_inherits where inhparent = r.relation
-                    and (select relkind = 'p' from pg_class where oid = r.relation) offset 0) i,
+            -- The partitions of a partitioned table (relkind p). An UPDATE can move a row to another partition.
+            select i.inhrelid, v, true
+            from (select inhrelid from pg_inherits
+                    where inhparent = r.relation and (select relkind = 'p' from pg_class where oid = r.relation) offset 0) i,
                 unnest(case r.verb when 'update' then '{update,delete,insert}' else array[r.verb] end) v
             union all
-            select k.conrelid, case when k.confdeltype in ('a', 'r') then 'select'
-                when k.confdeltype = 'c' then 'delete' else 'update' end, false
+            -- The tables that refer to a deleted row.
+            select k.conrelid, case
+                when k.confdeltype in ('a', 'r') then 'select'  -- NO ACTION, RESTRICT
+                when k.confdeltype = 'c' then 'delete'          -- CASCADE
+                else 'update' end, false                        -- SET NULL, SET DEFAULT
             from foreign_keys k where r.verb = 'delete' and k.confrelid = r.relation
             union all
-            select k.confrelid, 'select', false from foreign_keys k
-            where r.verb = 'insert' and k.conrelid = r.relation) next),
-    -- The arrays here and below hide row estimates, for which the server would allocate gigabytes.
+            -- The tables to which an inserted row refers.
+            select k.confrelid, 'select', false
+            from foreign_keys k where r.verb = 'insert' and k.conrelid = r.relation) next),
+
+    -- The same tables with their owners and kinds. "writes" says that new rows are computed. The arrays here and below hide
+    -- row estimates, for which the server would allocate gigabytes.
     relations as (
         select c.oid, c.relowner, c.relkind, r.verb, r.verb in ('insert', 'update') as writes, r.follows_parent
         from unnest(array(select relation from reached), array(select verb from reached),
             array(select follows_parent from reached)) r (relation, verb, follows_parent)
         join pg_class c on c.oid = r.relation),
+
+    -- The triggers that can fire. Disabled ones (D) and those of foreign keys are left out. tgtype has one bit for each command.
     triggers as (
-        select t.oid, t.tgfoid, t.tgqual, r.relowner from relations r join pg_trigger t on t.tgrelid = r.oid
+        select t.oid, t.tgfoid, t.tgqual, r.relowner
+        from relations r join pg_trigger t on t.tgrelid = r.oid
         where t.tgenabled <> 'D' and not t.tgisinternal
             and t.tgtype & case r.verb when 'insert' then 4 when 'delete' then 8 when 'update' then 16 else 0 end <> 0),
-    -- The planner evaluates the constant parts of these expressions, even if it does not use them.
+
+    -- The expressions of those tables, whose "author" is the table's owner. The planner evaluates their constant parts, even
+    -- if it does not use them.
     table_expressions (catalog, id, tree, author) as (
         select e.*, r.relowner from relations r, lateral (
+            -- The expressions and predicates of indexes.
             select 'pg_class'::regclass, indexrelid, concat(indexprs, indpred) from pg_index where indrelid = r.oid
             union all
+            -- The expressions of extended statistics.
             select tableoid, oid, stxexprs::text from pg_statistic_ext where stxrelid = r.oid
             union all
+            -- The partition keys of the table and its ancestors.
             select 'pg_class'::regclass, partrelid, partexprs::text from pg_partitioned_table
             where (r.relkind = 'p' or not r.follows_parent) and partrelid in (select relid from pg_partition_ancestors(r.oid))
             union all
+            -- Check constraints, which the planner also reads for constraint exclusion.
             select tableoid, oid, conbin::text from pg_constraint
             where conrelid = r.oid and (r.writes or current_setting('constraint_exclusion') <> 'off')
             union all
+            -- Virtual generated columns (v, since PostgreSQL 18) for every command, stored ones (s) for a write, and all
+            -- defaults for an INSERT.
             select d.tableoid, d.oid, d.adbin::text
             from pg_attrdef d join pg_attribute a on a.attrelid = d.adrelid and a.attnum = d.adnum
             where d.adrelid = r.oid
                 and (r.writes or command = 'insert' or current_setting('server_version_num')::integer >= 180000)
                 and (a.attgenerated = 'v' or (a.attgenerated = 's' and r.writes) or command = 'insert')) e
         union all
+        -- The WHEN conditions of the triggers.
         select 'pg_trigger'::regclass, oid, tgqual::text, relowner from triggers),
-    -- "checked" says whether a value may be converted to the type, which runs the constraints of a domain.
+
+    -- The types of the columns, and those to which the expressions convert a value. "checked" says whether a value may be
+    -- converted to the type, which runs the constraints of a domain.
     used_types (id, checked) as (
-        select a.atttypid, r.writes from relations r,
-            lateral (select atttypid from pg_attribute where attrelid = r.oid and attnum > 0 offset 0) a
+        select a.atttypid, r.writes
+        from relations r, lateral (select atttypid from pg_attribute where attrelid = r.oid and attnum > 0 offset 0) a
         where not r.follows_parent
         union
         select m[1]::oid, true from table_expressions, regexp_matches(tree, '[:]resulttype ([0-9]+)', 'g') m
         where command <> 'select'),
+
+    -- Those types, and all that they are built from.
     nested_types (id, checked) as (
         select * from unnest(array(select id from used_types), array(select checked from used_types))
         union
         select next.* from nested_types t join pg_type y on y.oid = t.id, lateral (
-            select y.typbasetype, t.checked
-            union all select y.typelem, true
-            union all select atttypid, true from pg_attribute where attrelid = y.typrelid and attnum > 0
-            union all select rngsubtype, true from pg_range where rngtypid = y.oid
-            union all select rngtypid, true from pg_range where rngmultitypid = y.oid
+            select y.typbasetype, t.checked                                                          -- of a domain
+            union all select y.typelem, true                                                         -- of an array
+            union all select atttypid, true from pg_attribute where attrelid = y.typrelid and attnum > 0  -- of a composite type
+            union all select rngsubtype, true from pg_range where rngtypid = y.oid                   -- of a range
+            union all select rngtypid, true from pg_range where rngmultitypid = y.oid                -- of a multirange
+            -- The types to which a domain's constraints and its default convert a value.
             union all select m[1]::oid, true
             from pg_constraint, regexp_matches(concat(conbin, y.typdefaultbin), '[:]resulttype ([0-9]+)', 'g') m
             where contypid = y.oid and t.checked) next),
+
+    -- The same rows, without the planner's estimate.
     types (id, checked) as (
         select * from unnest(array(select id from nested_types), array(select checked from nested_types))),
+
+    -- The expressions of the tables, and the constraints and defaults of the domains.
     expressions (catalog, id, tree, author) as (
         select * from table_expressions
         union all
         select e.*, y.typowner from types t join pg_type y on y.oid = t.id and t.checked, lateral (
             select tableoid, oid, conbin::text from pg_constraint where contypid = y.oid
             union all select y.tableoid, y.oid, y.typdefaultbin::text where command = 'insert') e),
+
+    -- Each function that can be called, with the object that calls it. Only an expression has an author, who chooses the
+    -- function's arguments.
     calls (catalog, id, callee, author) as (
+        -- The functions and operators in the expressions.
         select catalog, id, m[2]::oid, author from expressions, regexp_matches(tree, '[:](op)?funcid ([0-9]+)', 'g') m
-        union all select 'pg_trigger'::regclass, oid, tgfoid, null from triggers
-        union all select tableoid, oid, castfunc, null from pg_cast
+        union all
+        select 'pg_trigger'::regclass, oid, tgfoid, null from triggers
+        union all
+        -- The casts from and to the types.
+        select tableoid, oid, castfunc, null from pg_cast
         where castsource in (select id from types) or casttarget in (select id from types)
-        union all select 'pg_type'::regclass, rngtypid, rngsubdiff, null from pg_range where rngtypid in (select id from types)),
+        union all
+        -- The difference function of a range type, which the planner calls for its estimates.
+        select 'pg_type'::regclass, rngtypid, rngsubdiff, null from pg_range where rngtypid in (select id from types)),
+
+    -- Each object with a role that can choose what code it runs, which is its "controller".
     controlled (catalog, id, callee, controller) as (
+        -- The owner of a function can replace its body.
         select c.catalog, c.id, p.oid, p.proowner from calls c join pg_proc p on p.oid = c.callee
         union
-        -- An expression can also misuse a trusted function, such as query_to_xml. Only harmless ones are accepted.
+        -- The author of an expression can misuse a trusted function, such as query_to_xml. Only these are harmless:
         select c.catalog, c.id, null, c.author from calls c join pg_proc p on p.oid = c.callee
-        where not (p.provolatile = 'i' or (p.pronargs = 0 and p.pronamespace <> 'pg_catalog'::regnamespace)
+        where not (
+            -- an immutable function (i), or one without arguments that is not built in,
+            p.provolatile = 'i' or (p.pronargs = 0 and p.pronamespace <> 'pg_catalog'::regnamespace)
+            -- a function that is common in defaults,
             or p.proname in ('nextval', 'clock_timestamp', 'random', 'gen_random_uuid', 'uuidv4', 'uuidv7', 'concat', 'format')
+            -- and a stable function (s) that neither takes nor returns a pseudo-type (p) or XML.
             or p.provolatile = 's' and not exists (select from pg_type y
                 where y.oid = any (p.proargtypes::oid[] || p.prorettype) and (y.typtype = 'p' or y.typname = 'xml')))
         union
-        -- The planner may replace an operator with its commutator or negator.
+        -- The owner of an operator chooses its commutator and negator, with which the planner may replace it.
         select catalog, id, null, o.oprowner from expressions, regexp_matches(tree, '[:]opno ([0-9]+)', 'g') m, pg_operator o
         where o.oid = m[1]::oid
         union
+        -- The owner of a table can write any statement in a rule. ev_type is the number of the command.
         select w.tableoid, w.oid, null, r.relowner from relations r join pg_rewrite w on w.ev_class = r.oid
         where w.ev_type::text = case r.verb when 'update' then '2' when 'insert' then '3' when 'delete' then '4' end
         union
+        -- The same goes for whatever is neither an ordinary (r) nor a partitioned table (p), such as a view or a foreign table.
         select 'pg_class'::regclass, oid, null, relowner from relations where relkind not in ('r', 'p'))
+
+    -- The objects whose controller is a member neither of the current role, nor of the owner of these functions.
     select distinct on (1, 2) pg_describe_object(catalog, id, 0), callee::regprocedure::text from controlled
     where not pg_has_role(controller, current_user, 'member') and not exists (
         select from pg_proc p join pg_namespace n on n.oid = p.pronamespace
@@ -401,55 +481,80 @@ $$;
 comment on function postrider.require_trusted_code is
     'Internal: fails with insufficient_privilege if untrusted_code finds anything.';
 
+-- A row that was inserted before "link" existed never reached the relay. The result true therefore excuses a gap, and is
+-- returned only if the catalog or the rows show that there was no such row. Any doubt, a missing privilege or a busy table
+-- gives false.
 create or replace function postrider.was_empty(relation oid, link jsonb) returns boolean
 language plpgsql
 set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off
 set constraint_exclusion = off set lock_timeout = '2s' as $$
 declare
-    linked bigint := postrider.full_xid((link ->> 2)::xid);
-    command bigint;
-    history record := postrider.table_history(relation);
-    original boolean := pg_relation_filenode(relation) = relation;
-    empty boolean := false;
+    -- The transaction that created the link, and the number of that command within it.
+    link_xid constant bigint := postrider.full_xid((link ->> 2)::xid);
+    link_command bigint;
+    history constant record := postrider.table_history(relation);
+    -- Whether that transaction also created the table.
+    is_created_with_link constant boolean := history.created = link_xid;
+    -- Whether the table was never rewritten or truncated, which gives it a file with another number than its OID.
+    has_first_file constant boolean := pg_relation_filenode(relation) = relation;
+    is_empty boolean;
 begin
-    -- Find the command that created the link. A rolled-back change overwrites cmin; then assume the last command.
-    select coalesce(max(l.cmin::text::bigint), 4294967295) into command from (
+    -- A rolled-back change overwrites cmin; then assume the last command.
+    select coalesce(max(l.cmin::text::bigint), 4294967295) into link_command from (
         select xmin, xmax, cmin from pg_inherits where inhrelid = (link ->> 1)::oid and link ->> 0 = 'partition'
         union all select xmin, xmax, cmin from pg_publication_rel where oid = (link ->> 1)::oid
         union all select xmin, xmax, cmin from pg_type where oid = (link ->> 1)::oid) l
     where l.xmin = (link ->> 2)::xid and l.xmax = '0';
     -- Command numbers are not in the WAL, so they are all 0 after a crash or a promotion.
-    if history.created = linked and history.stored_command = 0 then
-        command := 4294967295;
+    if is_created_with_link and history.stored_command = 0 then
+        link_command := 4294967295;
     end if;
-    -- A rewrite or an UPDATE gives rows a new xmin, which hides when they were inserted.
-    if history.stored > greatest(linked, history.created) then
+
+    -- The cases that the catalog decides.
+    if history.stored > greatest(link_xid, history.created) then
+        -- A later rewrite has given the rows a new xmin, which hides when they were inserted.
         return false;
-    elsif history.created > linked or (history.created = linked and original and history.stored_command >= command) then
+    elsif history.created > link_xid or (is_created_with_link and has_first_file and history.stored_command >= link_command) then
+        -- The table did not exist before the link.
         return true;
     elsif pg_stat_get_tuples_updated(relation) > 0 then
+        -- An UPDATE gives a row a new xmin too.
         return false;
-    -- If ATTACH PARTITION was not the first write of its transaction, a later transaction may have inserted before it.
-    elsif link ->> 0 = 'partition' and history.created <> linked and command > 0 then
+    elsif link ->> 0 = 'partition' and history.created <> link_xid and link_command > 0 then
+        -- ATTACH PARTITION was not the first write of its transaction, so one with a higher ID may have inserted before it.
         return false;
     end if;
-    perform postrider.require_trusted_code(relation, 'select');
-    -- Earlier rows are at the start of the table, so the scan can be bounded. The last case finds a row that the
-    -- creating transaction inserted under a savepoint.
-    execute format($scan$
-        select not exists (
-            select from (select ctid, x.next - ((x.next - xmin::text::bigint) & 4294967295) as inserted,
-                cmin::text::bigint as command
-                from only %s, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint) x (next) limit 100000) t
-            where case when inserted = $1 then command < $2 or not $5
-                when inserted < $1 then not $3
-                else $3 and ctid = '(0,1)' and inserted <= $1 + 64 and command > $4 and command < $2 end)$scan$,
-        relation::regclass)
-    into empty using linked, command, history.created = linked, history.stored_command, original;
-    -- Rolling back this block releases the lock on the table.
-    raise no_data_found;
-exception when no_data_found or insufficient_privilege or lock_not_available then
-    return empty;
+
+    -- Otherwise the rows decide. Earlier rows are at the start of the table, so the scan can be bounded.
+    begin
+        perform postrider.require_trusted_code(relation, 'select');
+        execute format($scan$
+            select not exists (
+                select
+                from (select $1, $2, $3, $4, $5) known (link_xid, link_command, is_created_with_link, storage_command, has_first_file),
+                    (select ctid, x.next - ((x.next - xmin::text::bigint) & 4294967295) as xid, cmin::text::bigint as command
+                        from only %s, (select pg_snapshot_xmax(pg_current_snapshot())::text::bigint) x (next)
+                        limit 100000) inserted
+                -- The condition is true for a row that may be older than the link.
+                where case
+                    -- The link's own transaction inserted the row. A rewrite would have hidden the order of the commands.
+                    when inserted.xid = link_xid then inserted.command < link_command or not has_first_file
+                    -- A transaction with a lower ID inserted it. If the table is as new as the link, it cannot have done so earlier.
+                    when inserted.xid < link_xid then not is_created_with_link
+                    -- A higher ID is later, unless it is a savepoint of the link's transaction. That inserted the table's
+                    -- first row, after the command that created the table and before the one that created the link.
+                    else is_created_with_link and inserted.ctid = '(0,1)' and inserted.xid <= link_xid + 64
+                        and inserted.command > storage_command and inserted.command < link_command end)$scan$,
+            relation::regclass)
+        into is_empty using link_xid, link_command, is_created_with_link, history.stored_command, has_first_file;
+        -- This is not an error. Only rolling the block back releases its locks on the table before the transaction ends.
+        raise no_data_found;
+    exception when no_data_found then
+        null;
+    end;
+    return is_empty;
+exception when insufficient_privilege or lock_not_available then
+    return false;
 end
 $$;
 comment on function postrider.was_empty is

@@ -769,33 +769,37 @@ end
 $$;
 comment on function postrider.upgrade_triggers is 'Internal: replaces the triggers that outdated_triggers lists.';
 
--- The relay's positions will be above "above". The call takes no lock that delays writers if there is nothing to change.
+-- Sets a polling relay up, or repairs it. The relay's positions will be above "above". The call takes no lock that delays
+-- writers if there is nothing to change.
+--
+-- The helpers follow this function, in the order in which it calls them. The first read and the first write of each table stay
+-- here, and so do the changes to the outbox tables. Earlier releases explain a missing privilege only if the error comes from
+-- a function that they know.
 create or replace function postrider.start_polling(slot_name text, outboxes text[], above pg_lsn default '0/0')
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
-    outbox text;
-    relations oid[];
-    old record;
+    -- Operator requests are captured like events.
+    polled_tables constant text[] := outboxes || 'postrider.command'::text;
+    is_new constant boolean := not exists (select from postrider.poller where slot = slot_name);
+    was_recorded constant boolean := exists (select from postrider.relay where slot = slot_name);
+    lost_poller constant boolean := is_new and was_recorded and exists (select from postrider.capture_triggers(slot_name));
+    must_renumber constant boolean := is_new or postrider.sequence_problem(slot_name, true) is not null;
+    to_change regclass[];
+    polled text;
+    broken record;
     table_number integer;
-    is_new boolean := not exists (select from postrider.poller where slot = slot_name);
-    was_recorded boolean := exists (select from postrider.relay where slot = slot_name);
-    lost_poller boolean := is_new and was_recorded and exists (select from postrider.capture_triggers(slot_name));
-    captured_since bigint := (postrider.table_history('postrider.captured'::regclass)).created;
-    renumber boolean := is_new or postrider.sequence_problem(slot_name, true) is not null;
-    to_lock regclass[];
-    last bigint;
 begin
-    to_lock := array(
-        select name::regclass from unnest(outboxes || 'postrider.command'::text) name
-        where not array(select relid::oid from pg_partition_tree(name::regclass)) || name::regclass::oid
-            <@ array(select relation from postrider.capture_triggers(slot_name) where intact)
+    -- 1. Make autovacuum leave the tables that the following steps will lock.
+    to_change := array(
+        select name::regclass from unnest(polled_tables) name where not postrider.is_captured(slot_name, name::regclass)
         union all select relation from postrider.outdated_triggers(slot_name)
         union all select 'postrider.staged' where not postrider.has_finish_trigger()
-        union all select 'postrider.captured' where renumber);
-    if to_lock <> '{}' then
-        perform postrider.displace_autovacuum(to_lock);
+        union all select 'postrider.captured' where must_renumber);
+    if to_change <> '{}' then
+        perform postrider.displace_autovacuum(to_change);
     end if;
 
+    -- 2. Record the relay.
     insert into postrider.relay
         (slot, source, publication, publication_oid, system_identifier, timeline, slot_lsn, confirmed_xid, confirmed_at)
     select slot_name, 'polling', '', 0, system_identifier::text, 0, '0/0', pg_snapshot_xmin(pg_current_snapshot()), now()
@@ -803,86 +807,169 @@ begin
     if (select source from postrider.relay where slot = slot_name) <> 'polling' then
         raise exception 'the relay "%" reads the WAL; switch it with postrider init --source polling', slot_name;
     end if;
-    -- A schema-only dump has the triggers without this row.
     insert into postrider.poller (slot, seen, confirmed, tables)
-    select slot_name, 0, 0, array(
-        select coalesce(min(t.relation::regclass::text), outboxes[1])
-        from generate_series(1, (select max(number) from postrider.capture_triggers(slot_name))) n
-        left join postrider.capture_triggers(slot_name) t on t.number = n and not t.inherited group by n order by n)
-    where is_new;
-    -- After a restore there are no trigger versions to compare, so record a broken trigger before repairing it.
+    select slot_name, 0, 0, postrider.numbered_tables(slot_name, outboxes[1]) where is_new;
+
+    -- 3. After a restore there are no trigger versions to compare, so record a broken trigger as a gap before repairing it.
     perform postrider.check_coverage(slot_name,
         array(select distinct value ->> 'table' from jsonb_each(coverage -> 'relations')), 'record')
-    from postrider.relay where slot = slot_name and (coverage ->> 'home' <> 'postrider.relay'::regclass::oid::text
+    from postrider.relay
+    where slot = slot_name and (coverage ->> 'home' <> 'postrider.relay'::regclass::oid::text
         or coverage ->> 'cluster' <> (select c.system_identifier::text from pg_control_system() c));
 
+    -- 4. Give each table a working trigger. The trigger's argument is the table's index in poller.tables, or 0 for requests.
     perform postrider.upgrade_triggers(slot_name);
-    foreach outbox in array outboxes || 'postrider.command'::text loop
-        -- Creating a partition copies the trigger, which requires this privilege.
-        for old in select relowner from pg_class where oid = outbox::regclass and relkind = 'p'
-                and not has_function_privilege(relowner, 'postrider.capture()', 'execute') loop
-            execute format('grant execute on function postrider.capture to %s', old.relowner::regrole);
-        end loop;
-        -- If this schema is dropped, the comment tells init that the table's rows have to be sent.
-        if exists (select from pg_class where oid = outbox::regclass and relnamespace <> 'postrider'::regnamespace
-                and pg_has_role(relowner, 'usage') and obj_description(reltype, 'pg_type') is null) then
-            execute format('comment on type %s is %L', outbox::regclass, 'Polled by Postrider');
-        end if;
-        relations := array(select relid::oid from pg_partition_tree(outbox::regclass)) || outbox::regclass::oid;
-        continue when relations <@ array(select relation from postrider.capture_triggers(slot_name) where intact);
-        for old in select * from postrider.capture_triggers(slot_name) where relation = any (relations) and not inherited loop
-            execute format('drop trigger %I on %s', old.name, old.relation::regclass);
+    foreach polled in array polled_tables loop
+        perform postrider.prepare_polled_table(polled::regclass);
+        continue when postrider.is_captured(slot_name, polled::regclass);
+        for broken in
+            select * from postrider.capture_triggers(slot_name) t
+            where not t.inherited and t.relation = any (postrider.with_partitions(polled::regclass))
+        loop
+            execute format('drop trigger %I on %s', broken.name, broken.relation::regclass);
         end loop;
         table_number := 0;
-        if outbox <> 'postrider.command' then
-            update postrider.poller set tables = tables || outbox where slot = slot_name
+        if polled <> 'postrider.command' then
+            update postrider.poller set tables = tables || polled where slot = slot_name
             returning cardinality(tables) into table_number;
         end if;
-        perform postrider.create_capture_trigger(slot_name, outbox::regclass, table_number);
+        perform postrider.create_capture_trigger(slot_name, polled::regclass, table_number);
     end loop;
+    perform postrider.repair_finish_trigger();
 
-    if not postrider.has_finish_trigger() then
-        if exists (select from pg_trigger where tgrelid = 'postrider.staged'::regclass and tgname = 'finish_capture') then
-            drop trigger finish_capture on postrider.staged;
-        end if;
-        create constraint trigger finish_capture after insert on postrider.staged deferrable initially deferred for each row
-            when (new.fires) execute function postrider.finish_capture();
-        alter table postrider.staged enable always trigger finish_capture;
-    end if;
-
-    if renumber then
+    -- 5. Restore the sequence that numbers the events. This ends the lease, and delays commits with events.
+    if must_renumber then
         update postrider.poller set holder = null where slot = slot_name;
         lock table postrider.captured in exclusive mode;
-        -- If the table was dropped and created again, the pending events of all relays were lost with it.
-        perform postrider.store_gaps(r.slot, postrider.recorded_gaps(r.slot) || jsonb_build_object('cause', 'trigger_changed',
-            'from', case when r.slot <> slot_name or was_recorded then coalesce(r.confirmed_xid::text::bigint, 0) else 0 end))
-        from postrider.relay r where case when r.slot = slot_name and lost_poller
-            then captured_since > r.confirmed_xid::text::bigint
-            else captured_since > (postrider.table_history('postrider.poller'::regclass)).created
-                and postrider.sequence_problem(r.slot, false) = 'was reset' end;
+        perform postrider.record_lost_captures(slot_name, was_recorded, lost_poller);
         alter sequence postrider.captured_seq_seq cache 1 increment 1 no cycle;
         -- The quarantine orders and identifies events by position, so new positions must be above all stored ones.
-        last := setval('postrider.captured_seq_seq', greatest(
-            (select last_value from postrider.captured_seq_seq), above - '0/0',
-            (select max(seen) from postrider.poller), (select max(seq) from postrider.captured),
-            (select max(greatest(commit_lsn, command_lsn)) from postrider.quarantine where slot = slot_name) - '0/0')::bigint);
-        if is_new then
-            update postrider.poller set seen = last, confirmed = last + 1 where slot = slot_name;
-        end if;
-        -- Give new numbers to the rows that were captured after a reset.
-        with moved as (
-            delete from postrider.captured where slot = slot_name and at >= (
-                select min(c.at) from postrider.captured c, postrider.poller p
-                where c.slot = slot_name and p.slot = slot_name and c.seq < p.confirmed)
-            returning *)
-        insert into postrider.captured (slot, outbox, at, columns, cells)
-        select m.slot, m.outbox, m.at, m.columns, m.cells from moved m order by m.seq;
+        perform postrider.renumber_captures(slot_name, is_new, greatest(above,
+            (select max(greatest(commit_lsn, command_lsn)) from postrider.quarantine where slot = slot_name)));
     end if;
+
+    -- 6. Record the triggers. If one had to be repaired, this opens a gap.
     perform postrider.check_coverage(slot_name, outboxes, 'record');
 end
 $$;
 comment on function postrider.start_polling is
     'Records a polling relay, and creates or repairs the triggers on its tables. It requires ownership of the tables.';
+
+-- pg_partition_tree returns no row for a table that is neither partitioned nor a partition.
+create or replace function postrider.with_partitions(root regclass) returns oid[]
+language sql set search_path = pg_catalog, pg_temp as $$
+    select array(select relid::oid from pg_partition_tree(root)) || root::oid
+$$;
+comment on function postrider.with_partitions is 'Internal: returns the OIDs of a table and of all its partitions.';
+
+create or replace function postrider.is_captured(slot_name text, root regclass) returns boolean
+language sql set search_path = pg_catalog, pg_temp as $$
+    select postrider.with_partitions(root) <@ array(select t.relation from postrider.capture_triggers(slot_name) t where t.intact)
+$$;
+comment on function postrider.is_captured is
+    'Internal: returns true if a table and all its partitions have a working polling trigger of this relay.';
+
+-- The result is empty for a new relay. A schema-only dump has the triggers without the row of postrider.poller, and they keep
+-- their numbers. A number that no trigger has any more gets the name "placeholder".
+create or replace function postrider.numbered_tables(slot_name text, placeholder text) returns text[]
+language sql stable set search_path = pg_catalog, pg_temp as $$
+    select array(
+        select coalesce(min(t.relation::regclass::text), placeholder)
+        from generate_series(1, (select max(number) from postrider.capture_triggers(slot_name))) n
+        left join postrider.capture_triggers(slot_name) t on t.number = n and not t.inherited
+        group by n order by n)
+$$;
+comment on function postrider.numbered_tables is 'Internal: derives poller.tables from the existing triggers of a relay.';
+
+create or replace function postrider.prepare_polled_table(polled regclass) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    catalog_row record;
+begin
+    select relowner, relkind, relnamespace, reltype into catalog_row from pg_class where oid = polled;
+    -- Creating a partition copies the trigger, so the owner of a partitioned table needs this privilege.
+    if catalog_row.relkind = 'p' and not has_function_privilege(catalog_row.relowner, 'postrider.capture()', 'execute') then
+        execute format('grant execute on function postrider.capture to %s', catalog_row.relowner::regrole);
+    end if;
+    -- If this schema is dropped, the comment tells init that the table's rows have to be sent. Another comment is kept.
+    if catalog_row.relnamespace <> 'postrider'::regnamespace and pg_has_role(catalog_row.relowner, 'usage')
+            and obj_description(catalog_row.reltype, 'pg_type') is null then
+        execute format('comment on type %s is %L', polled, 'Polled by Postrider');
+    end if;
+end
+$$;
+comment on function postrider.prepare_polled_table is
+    'Internal: lets the owner of a polled table create partitions, and notes on its row type that it is polled.';
+
+create or replace function postrider.repair_finish_trigger() returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    if postrider.has_finish_trigger() then
+        return;
+    end if;
+    if exists (select from pg_trigger where tgrelid = 'postrider.staged'::regclass and tgname = 'finish_capture') then
+        drop trigger finish_capture on postrider.staged;
+    end if;
+    create constraint trigger finish_capture after insert on postrider.staged deferrable initially deferred for each row
+        when (new.fires) execute function postrider.finish_capture();
+    alter table postrider.staged enable always trigger finish_capture;
+end
+$$;
+comment on function postrider.repair_finish_trigger is
+    'Internal: creates the trigger on postrider.staged, which all polling relays share, unless it works.';
+
+-- If postrider.captured was dropped and created again, the pending events of all relays were lost with it. Each of those
+-- relays gets a gap from its last checkpoint. The Boolean parameters describe the relay "slot_name" before start_polling
+-- began: whether it had a row in postrider.relay, and whether only its row in postrider.poller was missing.
+create or replace function postrider.record_lost_captures(slot_name text, was_recorded boolean, lost_poller boolean)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    -- The transactions that have created the two tables.
+    captured_since constant bigint := (postrider.table_history('postrider.captured'::regclass)).created;
+    poller_since constant bigint := (postrider.table_history('postrider.poller'::regclass)).created;
+begin
+    perform postrider.store_gaps(r.slot, postrider.recorded_gaps(r.slot) || jsonb_build_object(
+        'cause', 'trigger_changed',
+        'from', case when r.slot <> slot_name or was_recorded then coalesce(r.confirmed_xid::text::bigint, 0) else 0 end))
+    from postrider.relay r
+    where case
+        -- The relay's position is lost too, so only its checkpoint shows that it has used an earlier table.
+        when r.slot = slot_name and lost_poller then captured_since > r.confirmed_xid::text::bigint
+        -- The table is younger than the positions, and its new sequence is behind that of the relay.
+        else captured_since > poller_since and postrider.sequence_problem(r.slot, false) = 'was reset' end;
+end
+$$;
+comment on function postrider.record_lost_captures is
+    'Internal: records a gap for each relay whose pending events were dropped with postrider.captured.';
+
+-- The caller has locked postrider.captured, so no event is numbered meanwhile. The sequence only moves forward.
+create or replace function postrider.renumber_captures(slot_name text, is_new boolean, above pg_lsn) returns void
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    highest bigint;
+begin
+    highest := setval('postrider.captured_seq_seq', greatest(
+        (select last_value from postrider.captured_seq_seq),
+        (select max(seen) from postrider.poller),
+        (select max(seq) from postrider.captured),
+        above - '0/0')::bigint);
+    if is_new then
+        update postrider.poller set seen = highest, confirmed = highest + 1 where slot = slot_name;
+    end if;
+    -- A row below the confirmed position was captured after a reset, and would never be read. It gets a new number, and so
+    -- do all later rows, to keep their order.
+    with moved as (
+        delete from postrider.captured
+        where slot = slot_name and at >= (
+            select min(c.at) from postrider.captured c, postrider.poller p
+            where c.slot = slot_name and p.slot = slot_name and c.seq < p.confirmed)
+        returning *)
+    insert into postrider.captured (slot, outbox, at, columns, cells)
+    select m.slot, m.outbox, m.at, m.columns, m.cells from moved m order by m.seq;
+end
+$$;
+comment on function postrider.renumber_captures is
+    'Internal: moves the sequence beyond every used position, and renumbers the events that were captured after a reset.';
 
 -- The caller has locked the slot's rows, and has inserted copies of missed outbox rows with numbers from "start" on. Events
 -- that no relay has read yet get new numbers behind the copies, except for those that were captured before the gap ended
@@ -1027,7 +1114,9 @@ grant execute on function postrider.base_type, postrider.capture_triggers, postr
     postrider.planned_table, postrider.planned_columns, postrider.note_insert, postrider.number_staged,
     postrider.notes_inserts, postrider.displace_autovacuum, postrider.create_capture_trigger, postrider.outdated_triggers,
     postrider.upgrade_triggers, postrider.has_finish_trigger, postrider.planned_finish_trigger, postrider.list_staged,
-    postrider.rank_deferrable_triggers to public;
+    postrider.rank_deferrable_triggers, postrider.with_partitions, postrider.is_captured, postrider.numbered_tables,
+    postrider.prepare_polled_table, postrider.repair_finish_trigger, postrider.record_lost_captures,
+    postrider.renumber_captures to public;
 grant select on postrider.captured_seq_seq to public;
 -- lastval requires this of the application.
 grant select on postrider.scratch_lastval_seq to public;

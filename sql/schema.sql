@@ -134,13 +134,31 @@ create table if not exists postrider.relay (
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N, "handled": N}}
-    skipped           jsonb,                -- the rows that were not sent; see crates/postgres/src/marking/history.rs
+    -- The rows that were not sent, as an array. An element with "from" is a range of transactions:
+    --   relation     the OID of the table or partition; null for all of them
+    --   from, to     the half-open range of 64-bit transaction IDs
+    --   at, cluster  when the range ended, and the system identifier of the cluster that has assigned the IDs
+    --   empty        true if no table had a row
+    --   given_up     true if an operator has given up all older rows, and false if nobody has decided about the rows
+    --   closed       true once the range yields no more receipts
+    -- Any other element has "empty": true, so that it is not taken for a range, and one of these members:
+    --   selection    {only, values}: the filters and the status values with which the relay has selected rows
+    --   marks        {column, since_set_up, lacks_route}: the mark for which the relay writes receipts, whether it has always
+    --                done so, and whether no row of the pending backfill has reached a queue
+    --   given_up     true: `init --existing skip` has given up the ranges that do not say whether they were
+    --   dropped_receipts  true: receipts were deleted although their rows were not marked
+    skipped           jsonb,
     resume            jsonb,                -- used only by release 0.3, in place of postrider.acknowledgement
     existing_positions int8multirange,      -- with polling, the positions of the events of the last backfill
     written_at        timestamptz,          -- set only by stamp_relay, to recognize a row that was copied from another server
     last_decision     bigint,               -- the id of the last request that postrider.decide has applied
-    decisions_seen    jsonb                 -- how far the relay has followed those requests; the members are defined in
-                                            -- crates/postgres/src/sql/decisions_seen.rs
+    -- How far the relay has followed those requests. Only the active relay writes it, and one before release 0.4 does not:
+    --   session      the value of postrider.active_session for that relay
+    --   id           the last request that it has seen
+    --   unsettled    the requests up to that one that still have an event at the broker
+    --   erasures     true if it may read the requests, which it needs in order to follow erasures
+    --   delivered    {"ID": N}: for each erasure that came too late, how many of its unstored events the broker has confirmed
+    decisions_seen    jsonb
 );
 
 if not exists (select from pg_class where relnamespace = to_regnamespace('postrider') and relname = 'relay'
@@ -740,38 +758,36 @@ comment on function postrider.active_session is
 
 grant execute on function postrider.active_session to public;
 
--- The decision covers all undelivered events of the given aggregates, and the events at the given positions. The results
--- are the ids of the requests that announce the decision to the relay, and the number of changed rows.
+-- Applies an operator's decision to stored events, and announces it to the relay in postrider.command. The decision covers all
+-- undelivered events of the given aggregates, and the events at the given positions. The results are the ids of the requests,
+-- and the number of changed rows.
 --
--- A request's argument has the member "sender" if that session of the relay may have loaded one of the events. The caller
--- then waits until relay.decisions_seen has the request, because the event becomes delivered if the broker confirms it.
+-- The function runs as its owner, because operators may not change a row's state themselves. A caller chooses only the relay,
+-- the rows and one of the five transitions below. No argument becomes SQL, and no message is changed or returned.
 --
--- A relay before release 0.4 does not expect its rows to change. While one is active, a retry, park or discard is only
--- submitted for it to execute, and `changed` is null.
+-- The helpers follow this function. They run as their caller, so they give no privilege to a role that calls them directly.
+-- They inherit the planner settings, and their parameter "decision" is the variable of that name.
 create or replace function postrider.decide(relay_name text, action text, aggregates bytea[], commit_lsns pg_lsn[],
     indexes bigint[], source_end pg_lsn, out requests bigint[], out changed bigint)
 language plpgsql security definer set search_path = pg_catalog, pg_temp
 set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off set jit = off as $$
 declare
-    old_states text[];
-    new_state text;
-    seen jsonb;
-    active text;
-    is_old_relay boolean;
+    decision record;
     part record;
-    entry record;
     request bigint;
+    sender text;
     part_rows bigint;
-    entry_rows bigint;
-    may_be_loaded boolean;
 begin
-    select t.old_states::text[], t.new_state into old_states, new_state
+    select t.name, t.old_states::text[], t.new_state, t.verb, relay_name as relay, source_end as before,
+        null::jsonb as seen,    -- the relay's decisions_seen
+        null::text as session   -- the session that has the slot or the lease, if any
+    into decision
     from (values
-        ('retry',   '{parked, scheduled}',                   'released'),
-        ('park',    '{released}',                            'parked'),
-        ('discard', '{parked, released}',                    'discarded'),
-        ('cancel',  '{scheduled}',                           'cancelled'),
-        ('erase',   '{parked, released, waiting, scheduled}', 'discarded')) t (name, old_states, new_state)
+        ('retry',   '{parked, scheduled}',                    'released',  'retry'),
+        ('park',    '{released}',                             'parked',    'park'),
+        ('discard', '{parked, released}',                     'discarded', 'discard'),
+        ('cancel',  '{scheduled}',                            'cancelled', 'discard'),
+        ('erase',   '{parked, released, waiting, scheduled}', 'discarded', 'discard')) t (name, old_states, new_state, verb)
     where t.name = action;
     if not found then
         raise invalid_parameter_value using message = format('unknown action %L', action),
@@ -786,80 +802,153 @@ begin
     -- Each of the relay's transactions on the quarantine takes this lock too. A switch of the source replaces the row,
     -- so a statement that has waited for the switch finds none.
     for attempt in 1..2 loop
-        select r.decisions_seen into seen from postrider.relay r where r.slot = relay_name for update;
+        select r.decisions_seen into decision.seen from postrider.relay r where r.slot = relay_name for update;
         exit when found;
     end loop;
-    active := postrider.active_session(relay_name);
-    is_old_relay := active is not null and active is distinct from seen ->> 'session';
-    if is_old_relay and action in ('retry', 'park', 'discard') then
-        changed := null;
+    decision.session := postrider.active_session(relay_name);
+
+    -- Since release 0.4, a relay writes its session to decisions_seen before it loads a row.
+    if decision.session is not null and decision.session is distinct from decision.seen ->> 'session' then
+        select * into requests, changed from postrider.decide_for_old_relay(decision, aggregates, commit_lsns, indexes);
+        return;
     end if;
 
-    -- One request names at most 1,000 aggregates and positions.
-    for part in
-        select array_agg(e.key) filter (where e.key is not null) as keys,
-            array_agg(e.commit_lsn) filter (where e.key is null) as lsns, array_agg(e.index) filter (where e.key is null) as indexes
-        from (select *, (row_number() over () - 1) / 1000 as number from (
-            select k, null::pg_lsn, null::bigint from unnest(aggregates) k
-            union all
-            select null, * from unnest(commit_lsns, indexes)) n (key, commit_lsn, index)) e
-        group by e.number order by e.number
-    loop
+    for part in select * from postrider.split_decision(aggregates, commit_lsns, indexes) loop
         request := nextval(pg_get_serial_sequence('postrider.command', 'id'));
-        part_rows := 0;
-        -- The relay loads released, waiting and due rows, and keeps them until it has seen the decision that stops them.
-        may_be_loaded := active is not null and action <> 'retry' and exists (
-            select from (
-                select q.* from unnest(part.keys) k, lateral (
-                    select q.state, q.due_at, q.command_id from postrider.quarantine q
-                    where q.slot = relay_name and q.aggregate_key = k and q.state in ('parked', 'released') offset 0) q
-                union all
-                select q.* from unnest(part.lsns, part.indexes) n (commit_lsn, index), lateral (
-                    select q.state, q.due_at, q.command_id from postrider.quarantine q
-                    where (q.slot, q.commit_lsn, q.index) = (relay_name, n.commit_lsn, n.index) offset 0) q) q
-            where q.state in ('released', 'waiting') or q.state = 'scheduled' and q.due_at <= clock_timestamp()
-                or q.command_id > (seen ->> 'id')::bigint or seen -> 'unsettled' @> to_jsonb(q.command_id));
-
-        -- A statement for each entry uses an index whatever the table's statistics say.
-        if changed is not null then
-            for entry in select unnest(part.keys) as key loop
-                update postrider.quarantine q set state = new_state, command_lsn = null, command_index = null,
-                    command_id = request, changed_by = session_user, changed_at = now()
-                where q.slot = relay_name and q.aggregate_key = entry.key and q.state in ('parked', 'released')
-                    and q.scope = 'key' and q.state = any (old_states);
-                get diagnostics entry_rows = row_count;
-                part_rows := part_rows + entry_rows;
-            end loop;
-            for entry in select unnest(part.lsns) as commit_lsn, unnest(part.indexes) as index loop
-                update postrider.quarantine q set state = new_state, command_lsn = null, command_index = null,
-                    command_id = request, changed_by = session_user, changed_at = now()
-                where (q.slot, q.commit_lsn, q.index) = (relay_name, entry.commit_lsn, entry.index) and q.state = any (old_states);
-                get diagnostics entry_rows = row_count;
-                part_rows := part_rows + entry_rows;
-            end loop;
-            changed := changed + part_rows;
-        end if;
-
-        insert into postrider.command (id, verb, argument) overriding system value
-        values (request, case when action in ('cancel', 'erase') then 'discard' else action end,
-            jsonb_strip_nulls(jsonb_build_object(
-                'slot', relay_name,
-                'before', source_end,
-                'aggregates', array(select encode(k, 'hex') from unnest(part.keys) k),
-                'positions', array(select n.commit_lsn::text || '/' || n.index from unnest(part.lsns, part.indexes) n (commit_lsn, index)),
-                'applied', case when not is_old_relay then part_rows end,
-                'sender', case when may_be_loaded then active end)));
+        -- This must look at the states before they change.
+        sender := postrider.possible_sender(decision, part);
+        part_rows := postrider.change_states(decision, part, request);
+        perform postrider.announce_decision(decision, part, request, sender, applied => part_rows);
         requests := requests || request;
+        changed := changed + part_rows;
     end loop;
-    if not is_old_relay then
-        update postrider.relay r set last_decision = request where r.slot = relay_name;
-    end if;
+    update postrider.relay r set last_decision = request where r.slot = relay_name;
 end
 $$;
 comment on function postrider.decide is
     'Internal: applies an operator''s decision to the stored events of one relay. Use the postrider commands.';
 
 revoke execute on function postrider.decide from public;
+
+-- Each row is the "part" of a decision that goes into one request. It has at most 1,000 aggregate keys and positions.
+create or replace function postrider.split_decision(aggregates bytea[], commit_lsns pg_lsn[], positions bigint[])
+returns table (keys bytea[], lsns pg_lsn[], indexes bigint[])
+language sql immutable set search_path = pg_catalog, pg_temp as $$
+    with entries (key, commit_lsn, index) as (
+        select k, null::pg_lsn, null::bigint from unnest(aggregates) k
+        union all
+        select null, * from unnest(commit_lsns, positions))
+    select array_agg(e.key) filter (where e.key is not null),
+        array_agg(e.commit_lsn) filter (where e.key is null),
+        array_agg(e.index) filter (where e.key is null)
+    from (select *, (row_number() over () - 1) / 1000 as part from entries) e
+    group by e.part order by e.part
+$$;
+comment on function postrider.split_decision is 'Internal: divides the events of a decision among its requests.';
+
+-- The decision may come too late for an event that the relay has in memory, which becomes delivered if the broker confirms it.
+-- If the request names such a sender, the command therefore waits until relay.decisions_seen has the request.
+create or replace function postrider.possible_sender(decision record, part record) returns text
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    -- A retry stops no event.
+    if decision.session is null or decision.name = 'retry' then
+        return null;
+    end if;
+    -- Each "offset 0" makes the server look the entries up one by one.
+    perform from (
+        select q.* from unnest(part.keys) k, lateral (
+            select q.state, q.due_at, q.command_id from postrider.quarantine q
+            where q.slot = decision.relay and q.aggregate_key = k and q.state in ('parked', 'released') offset 0) q
+        union all
+        select q.* from unnest(part.lsns, part.indexes) n (commit_lsn, index), lateral (
+            select q.state, q.due_at, q.command_id from postrider.quarantine q
+            where (q.slot, q.commit_lsn, q.index) = (decision.relay, n.commit_lsn, n.index) offset 0) q) q
+    -- The relay loads released, waiting and due rows.
+    where q.state in ('released', 'waiting') or (q.state = 'scheduled' and q.due_at <= clock_timestamp())
+        -- It keeps a row until it has seen the earlier decision that stopped it, and the broker has answered.
+        or q.command_id > (decision.seen ->> 'id')::bigint or decision.seen -> 'unsettled' @> to_jsonb(q.command_id)
+    limit 1;
+    return case when found then decision.session end;
+end
+$$;
+comment on function postrider.possible_sender is
+    'Internal: returns the relay''s session if it may have loaded one of the events of a decision, and otherwise null.';
+
+-- A statement for each entry uses an index whatever the table's statistics say.
+create or replace function postrider.change_states(decision record, part record, request bigint, out changed bigint)
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    entry record;
+    entry_rows bigint;
+begin
+    changed := 0;
+    -- An aggregate stands for its quarantined events, except those that do not hold their aggregate back.
+    for entry in select unnest(part.keys) as key loop
+        update postrider.quarantine q set state = decision.new_state, command_lsn = null, command_index = null,
+            command_id = request, changed_by = session_user, changed_at = now()
+        where q.slot = decision.relay and q.aggregate_key = entry.key and q.state in ('parked', 'released')
+            and q.scope = 'key' and q.state = any (decision.old_states);
+        get diagnostics entry_rows = row_count;
+        changed := changed + entry_rows;
+    end loop;
+    for entry in select unnest(part.lsns) as commit_lsn, unnest(part.indexes) as index loop
+        update postrider.quarantine q set state = decision.new_state, command_lsn = null, command_index = null,
+            command_id = request, changed_by = session_user, changed_at = now()
+        where (q.slot, q.commit_lsn, q.index) = (decision.relay, entry.commit_lsn, entry.index)
+            and q.state = any (decision.old_states);
+        get diagnostics entry_rows = row_count;
+        changed := changed + entry_rows;
+    end loop;
+end
+$$;
+comment on function postrider.change_states is
+    'Internal: gives the rows of a decision their new state, and returns their number.';
+
+-- "applied" is the number of rows that were changed. If it is null, the request asks the relay to change them.
+create or replace function postrider.announce_decision(decision record, part record, request bigint, sender text, applied bigint)
+returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
+begin
+    insert into postrider.command (id, verb, argument) overriding system value
+    values (request, decision.verb, jsonb_strip_nulls(jsonb_build_object(
+        'slot', decision.relay,
+        'before', decision.before,
+        'aggregates', array(select encode(k, 'hex') from unnest(part.keys) k),
+        'positions', array(select n.commit_lsn::text || '/' || n.index from unnest(part.lsns, part.indexes) n (commit_lsn, index)),
+        'applied', applied,
+        'sender', sender)));
+end
+$$;
+comment on function postrider.announce_decision is 'Internal: writes the request through which the relay learns of a decision.';
+
+-- A relay before release 0.4 does not expect its rows to change, and executes every request itself. A retry, park or discard
+-- is therefore only submitted, and "changed" is null. Such a relay has no request for a cancellation or an erasure, so those
+-- change the rows here and reach it as a discard.
+create or replace function postrider.decide_for_old_relay(decision record, aggregates bytea[], commit_lsns pg_lsn[],
+    indexes bigint[], out requests bigint[], out changed bigint)
+language plpgsql set search_path = pg_catalog, pg_temp as $$
+declare
+    part record;
+    request bigint;
+    sender text;
+begin
+    requests := '{}';
+    for part in select * from postrider.split_decision(aggregates, commit_lsns, indexes) loop
+        request := nextval(pg_get_serial_sequence('postrider.command', 'id'));
+        sender := postrider.possible_sender(decision, part);
+        if decision.name in ('cancel', 'erase') then
+            changed := coalesce(changed, 0) + postrider.change_states(decision, part, request);
+        end if;
+        perform postrider.announce_decision(decision, part, request, sender, applied => null);
+        requests := requests || request;
+    end loop;
+end
+$$;
+comment on function postrider.decide_for_old_relay is 'Internal: does the work of decide while a relay before release 0.4 is active.';
+
+-- Privileges on the tables control access, even where EXECUTE is not granted by default.
+grant execute on function postrider.split_decision, postrider.possible_sender, postrider.change_states,
+    postrider.announce_decision, postrider.decide_for_old_relay to public;
 
 -- `postrider erase` calls this function. An undelivered row becomes discarded. The row itself stays, so that the event is
 -- not sent if the slot resends it.
@@ -984,7 +1073,7 @@ $$;
 comment on function postrider.emitted() is 'Returns the events in postrider.outbox, for an application''s tests.';
 
 -- Raise the version in each release that changes a file other than those of the inbox.
-create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 13 $$;
+create or replace function postrider.schema_version() returns integer language sql immutable as $$ select 14 $$;
 comment on function postrider.schema_version() is
     'Returns the version of the objects in this schema, except those of the inbox.';
 

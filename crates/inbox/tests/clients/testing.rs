@@ -75,7 +75,8 @@ async fn check_tool(language: Language, heading: &str, tool: &str) -> Result<()>
 
 #[tokio::test]
 async fn sql_files_run_inside_the_transaction_of_a_migration_tool() -> Result<()> {
-    assert_eq!(std::fs::read_dir(SQL_FILES)?.count(), FILES.split(' ').count(), "list every file");
+    let files = std::fs::read_dir(SQL_FILES)?.flatten().filter(|file| file.file_name() != "README.md");
+    assert_eq!(files.count(), FILES.split(' ').count(), "list every file");
     check_tool(Language::Python, "Alembic", "alembic").await
 }
 

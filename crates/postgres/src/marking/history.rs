@@ -1,7 +1,7 @@
 //! The content of `postrider.relay.skipped`: what a relay has left out, and with which settings it has run.
 //!
 //! The column is an array that every release since 0.2 reads as ranges of transactions. An entry with another meaning
-//! therefore has `"empty": true`, which makes those releases ignore it.
+//! therefore has `"empty": true`, which makes those releases ignore it. `sql/schema.sql` describes the format beside the column.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};

@@ -339,6 +339,7 @@ if two then\n    step := 'check of the table postrider.t';\n    alter table t ad
     #[test]
     fn every_sql_file_is_embedded_and_understood() {
         let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../sql")).expect("list sql/");
+        let folder = folder.flatten().filter(|file| file.file_name() != "README.md");
         assert_eq!(folder.count(), SQL_FILES.len());
         for (name, script) in SQL_FILES {
             let functions = objects(script).iter().filter(|object| object.kind == Kind::Function).count();

@@ -1,7 +1,7 @@
 //! The column `postrider.relay.decisions_seen`, through which a relay tells commands how far it has followed their decisions.
 //!
 //! Only the active relay writes it. `postrider.decide` and `postrider.erase_unstored` in `sql/schema.sql` and the binaries of
-//! earlier releases also read it, so the names of the members must not change.
+//! earlier releases also read it, so the names of the members must not change. That file describes them beside the column.
 //!
 //! A command that may have stopped a loaded row waits until this column has its request.
 

@@ -41,6 +41,7 @@ pub struct Route {
 }
 
 /// One table in the key `tables` of `postrider.relay.coverage`. The numbers other than `root` are transaction IDs.
+/// The comment at the top of `sql/coverage.sql` lists the members too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Entry {
