@@ -40,12 +40,12 @@ pub(crate) struct Driver {
     pub(crate) on_progress: fn(&Progress),
     metrics: Option<Arc<Metrics>>,
     known: Mutex<Known>,
-    memory: Mutex<Memory>,
+    state: Mutex<DriverState>,
 }
 
 /// What the process knows and the server does not report.
 #[derive(Clone, Default)]
-struct Memory {
+struct DriverState {
     /// A slot whose WAL turned out to be missing or undecodable, although `pg_replication_slots` may show it as valid.
     unreadable: Option<(SlotStart, FatalProblem)>,
     /// The latest session was a polling one.
@@ -100,7 +100,7 @@ impl Driver {
             on_progress: |_| {},
             metrics: None,
             known: Mutex::default(),
-            memory: Mutex::default(),
+            state: Mutex::default(),
         }
     }
 
@@ -129,7 +129,7 @@ impl Driver {
     /// A driver with the same settings and no memory.
     pub(crate) fn with_policy(&self, policy: Policy) -> Self {
         let (columns, metrics) = (self.columns.clone(), self.metrics.clone());
-        Self { policy, columns, metrics, known: Mutex::default(), memory: Mutex::default(), ..*self }
+        Self { policy, columns, metrics, known: Mutex::default(), state: Mutex::default(), ..*self }
     }
 
     pub(crate) fn policy(&self) -> Policy {
@@ -137,13 +137,13 @@ impl Driver {
     }
 
     pub(crate) fn on_session_start(&self, source: Source) {
-        let mut memory = self.memory.lock();
-        (memory.has_polled, memory.has_warned) = (source == Source::Polling, false);
+        let mut state = self.state.lock();
+        (state.has_polled, state.has_warned) = (source == Source::Polling, false);
     }
 
     /// Remembers that streaming from `slot` has failed for good.
     pub(crate) fn on_unreadable(&self, slot: SlotStart, problem: FatalProblem) {
-        self.memory.lock().unreadable = Some((slot, problem));
+        self.state.lock().unreadable = Some((slot, problem));
     }
 
     /// Whether the relay that made this inspection during its session has something to repair.
@@ -182,12 +182,12 @@ impl Driver {
     /// Keeps a starting relay from taking over another outbox's slot or lease. Every relay begins with the WAL's policy, also
     /// if it then polls. Commands make this check when they connect.
     async fn check_configuration_once(&self, admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
-        let is_checked = self.memory.lock().has_checked_configuration;
+        let is_checked = self.state.lock().has_checked_configuration;
         if !is_checked && matches!(self.policy, Policy::Run { source: Source::Wal, .. }) {
             for warning in preflight::check_configuration(admin, target, preflight::Intent::SetUp).await? {
                 warn!("{warning}");
             }
-            self.memory.lock().has_checked_configuration = true;
+            self.state.lock().has_checked_configuration = true;
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ impl Driver {
             }
             return Ok(evidence);
         }
-        let Memory { unreadable, has_polled, .. } = self.memory.lock().clone();
+        let DriverState { unreadable, has_polled, .. } = self.state.lock().clone();
         evidence.dropped_schema =
             source::dropped_polling_schema(admin, target, inspection, has_polled).await?;
         if evidence.dropped_schema.is_some() {
@@ -311,7 +311,7 @@ impl Driver {
         };
         if let SlotProof::Unproven(why) = &proof
             && self.policy != Policy::Recover
-            && self.memory.lock().unproven.replace(why.clone()).as_ref() != Some(why)
+            && self.state.lock().unproven.replace(why.clone()).as_ref() != Some(why)
         {
             warn!("continuing without proof that the slot decodes every event, because {why}");
         }
@@ -319,7 +319,7 @@ impl Driver {
     }
 
     fn warn_once(&self, what: &str) {
-        if !std::mem::replace(&mut self.memory.lock().has_warned, true) {
+        if !std::mem::replace(&mut self.state.lock().has_warned, true) {
             warn!("{what}; {GONE_BACK_ADVICE}");
         }
     }

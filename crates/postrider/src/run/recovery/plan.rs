@@ -129,6 +129,20 @@ impl Outcome {
     }
 }
 
+/// How much `recover.auto` may do at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Automation {
+    /// The setting is off.
+    Off,
+    /// A recovery has failed recently. The relay only sends rows that are already copied.
+    Paused,
+    /// The present recovery is left to an operator, because it is excessive or includes the history of an added table. The
+    /// relay sends rows that are already copied, and closes their gaps.
+    Declined,
+    /// The relay may also begin a recovery.
+    Allowed,
+}
+
 /// What the process remembers. Forgetting it never loses an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
@@ -180,6 +194,25 @@ impl Known {
         matches!(policy, Policy::Run { auto: true, .. })
             && self.failed_at.is_none_or(|at| now.saturating_duration_since(at) >= RETRY_AFTER)
     }
+
+    fn automation(&self, policy: Policy, facts: &Facts) -> Automation {
+        if !matches!(policy, Policy::Run { auto: true, .. }) {
+            Automation::Off
+        } else if !self.may_recover(policy, facts.at) {
+            Automation::Paused
+        } else if facts.gaps.is_some_and(|gaps| gaps.has_added_table)
+            || self.excessive == Some((facts.problem, facts.gaps))
+        {
+            Automation::Declined
+        } else {
+            Automation::Allowed
+        }
+    }
+
+    /// An automatic recovery first measures whether it would be excessive.
+    fn once_measured(&self, step: Step) -> Step {
+        if self.attempt.has_measured { step } else { Step::Measure }
+    }
 }
 
 /// The next step. Whatever the policy wants, nothing is changed on a slot that is not ours or that another process has.
@@ -212,7 +245,7 @@ pub(crate) fn wanted_step(facts: &Facts, known: &Known, policy: Policy) -> Step 
     match policy {
         Policy::Run { source, .. } if source != facts.source => Step::SwitchSource,
         _ if facts.slot == Slot::Foreign => Step::Stop,
-        Policy::Run { auto, .. } => run(facts, known, auto, known.may_recover(policy, facts.at)),
+        Policy::Run { .. } => run(facts, known, known.automation(policy, facts)),
         Policy::SendBackfill => send_backfill(facts, known),
         _ if known.attempt.is_complete => Step::Done,
         Policy::Recover => recover(facts),
@@ -231,46 +264,65 @@ pub(crate) fn wanted_step(facts: &Facts, known: &Known, policy: Policy) -> Step 
     }
 }
 
-fn run(facts: &Facts, known: &Known, auto: bool, may_recover: bool) -> Step {
+fn run(facts: &Facts, known: &Known, automation: Automation) -> Step {
     if let Some(step) = follow_promotion(facts, known) {
         return step;
     }
-    if facts.skips_events {
-        return Step::RecordSkippedEvents;
-    }
-    let is_automatic = may_recover
-        && facts.gaps.is_none_or(|gaps| !gaps.has_added_table)
-        && known.excessive != Some((facts.problem, facts.gaps));
-    let measured = |step| if known.attempt.has_measured { step } else { Step::Measure };
-    let is_recoverable = is_automatic && facts.has_checkpoint && facts.source == Source::Wal;
-    match (facts.problem, facts.backfill) {
-        (Some(Reason::NoSlot | Reason::SlotLost), _) if is_recoverable => measured(repair_slot(facts)),
-        (Some(Reason::SlotReplaced | Reason::SlotElsewhere), _) if is_recoverable => Step::Adopt,
-        (Some(Reason::SlotReplaced), _)
-            if facts.source == Source::Wal
-                && facts.has_checkpoint
-                && facts.gaps.is_none_or(|gaps| !gaps.has_replaced_slot) =>
-        {
-            Step::RecordGap
+    match facts.problem {
+        None => run_with_usable_source(facts, known, automation),
+        Some(_) if facts.skips_events => Step::RecordSkippedEvents,
+        Some(Reason::NoSlot | Reason::SlotLost | Reason::SlotReplaced | Reason::SlotElsewhere) => {
+            run_with_unusable_slot(facts, known, automation)
         }
-        // While another relay is creating the slot, it is missing or does not match its record.
-        (Some(Reason::NoSlot | Reason::SlotLost | Reason::SlotReplaced | Reason::SlotElsewhere), _)
-            if auto =>
-        {
-            facts.holder.map_or(Step::Stop, Step::StandBy)
-        }
-        (None, Some(Backfill::Unsent)) if auto => facts.holder.map_or(Step::SendBackfill, Step::StandBy),
-        (Some(_), _) | (None, Some(Backfill::Unsent)) => Step::Stop,
-        (None, Some(Backfill::Sent)) if may_recover => Step::FinishBackfill,
-        (None, _) if is_automatic && facts.gaps.is_some() => measured(Step::Prepare(SlotRepair::None)),
-        (None, _) => facts.holder.map_or(Step::Stream, Step::StandBy),
+        Some(_) => Step::Stop,
     }
+}
+
+/// The source could be read. Rows that are already copied come first, then the gaps, and then the stream.
+fn run_with_usable_source(facts: &Facts, known: &Known, automation: Automation) -> Step {
+    use Automation::{Allowed, Declined, Off, Paused};
+    match (facts.backfill, automation) {
+        (Some(Backfill::Unsent), Off) => Step::Stop,
+        (Some(Backfill::Unsent), Paused | Declined | Allowed) => unless_held(facts, Step::SendBackfill),
+        (Some(Backfill::Sent), Declined | Allowed) => Step::FinishBackfill,
+        (Some(Backfill::Sent), Off | Paused) | (None, Off | Paused | Declined) => {
+            unless_held(facts, Step::Stream)
+        }
+        (None, Allowed) => match facts.gaps {
+            Some(_) => known.once_measured(Step::Prepare(SlotRepair::None)),
+            None => unless_held(facts, Step::Stream),
+        },
+    }
+}
+
+/// The slot is missing, invalidated or not the recorded one.
+fn run_with_unusable_slot(facts: &Facts, known: &Known, automation: Automation) -> Step {
+    // Without a checkpoint, the database may be a copy that is not meant to publish, so nothing is changed.
+    if facts.source == Source::Wal && facts.has_checkpoint {
+        if automation == Automation::Allowed {
+            return match facts.problem {
+                Some(Reason::NoSlot | Reason::SlotLost) => known.once_measured(repair_slot(facts)),
+                _ => Step::Adopt,
+            };
+        }
+        // The relay cannot run, but `prune` must learn what the slot has skipped.
+        let is_recorded = facts.gaps.is_some_and(|gaps| gaps.has_replaced_slot);
+        if facts.problem == Some(Reason::SlotReplaced) && !is_recorded {
+            return Step::RecordGap;
+        }
+    }
+    // While another relay is recovering the slot, it is missing or does not match its record.
+    if automation == Automation::Off { Step::Stop } else { unless_held(facts, Step::Stop) }
+}
+
+fn unless_held(facts: &Facts, step: Step) -> Step {
+    facts.holder.map_or(step, Step::StandBy)
 }
 
 fn send_backfill(facts: &Facts, known: &Known) -> Step {
     follow_promotion(facts, known).unwrap_or(match (facts.problem, facts.backfill) {
         (Some(_), _) => Step::Stop,
-        (None, Some(Backfill::Unsent)) => facts.holder.map_or(Step::SendBackfill, Step::StandBy),
+        (None, Some(Backfill::Unsent)) => unless_held(facts, Step::SendBackfill),
         (None, _) => Step::Done,
     })
 }

@@ -1,15 +1,16 @@
 //! Periodic checks of the slot and the publication, which decide whether the session may continue.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Error, Inspection, Reason};
 use postrider_relay::{CheckId, CheckOutcome};
 
+use super::check_state::CheckResult;
 use super::memory::Memory;
 use super::phase::{Phase, Reading};
-use super::session::{CheckResult, SessionEnd, SlotSession};
+use super::session::{SessionEnd, SlotSession};
 use crate::run::recovery::plan::Policy;
 use crate::run::reuse_or_connect;
 use crate::run::source::{SourceEvent, log_new_warnings, warnings};
@@ -21,7 +22,7 @@ const DEAD_AFTER: Duration = Duration::from_secs(8);
 impl SlotSession {
     /// Starts a check if the session is blocked, or if it is reading and not replacing its walsender.
     pub(super) fn start_check(&mut self, memory: &Memory, id: CheckId) {
-        self.last_check = Some(id);
+        self.checks.on_requested(id);
         let (walsender_pid, upkeep) = match &self.phase {
             Phase::Reading(reading) if !reading.stream.is_replacing() => {
                 (Some(reading.stream.walsender_pid()), None)
@@ -77,12 +78,12 @@ impl SlotSession {
                 inspection,
             }
         };
-        self.running_check = Some((id, Box::pin(check)));
+        self.checks.start(id, Box::pin(check));
     }
 
     /// Repeating a check is harmless, because the state machine ignores a second result for the same id.
     pub(super) fn repeat_last_check(&mut self, memory: &Memory) {
-        if let Some(id) = self.last_check {
+        if let Some(id) = self.checks.last_requested() {
             self.start_check(memory, id);
         }
     }
@@ -116,7 +117,6 @@ impl SlotSession {
         id: CheckId,
         result: CheckResult,
     ) -> Result<Option<SourceEvent>, SessionEnd> {
-        self.running_check = None;
         self.admin = result.admin;
         if result.have_awaited_ended {
             memory.protocol.on_transactions_ended();
@@ -157,7 +157,7 @@ impl SlotSession {
                     acks.on_checked(admin);
                     stream.use_connection(admin);
                 }
-                self.check_failure = None;
+                self.checks.on_success();
                 let dead_link = stream.dead_link(&inspection).filter(|_| self.stall.is_overdue(&inspection));
                 let problem = dead_link.or_else(|| stream.tables_changed(&inspection));
                 self.warn_about_coverage(memory, &inspection);
@@ -177,10 +177,9 @@ impl SlotSession {
                 Ok(None)
             }
             (Phase::Reading(reading), Err(error)) => {
-                let since = self.check_failure.take().map_or_else(Instant::now, |(since, _)| since);
-                self.check_failure = Some((since, error));
+                let failing_for = self.checks.on_failure(error);
                 let silence = self.last_frame_at.elapsed().min(reading.stream.since_last_byte());
-                if since.elapsed().min(silence) <= DEAD_AFTER {
+                if failing_for.min(silence) <= DEAD_AFTER {
                     return Ok(Some(unreachable));
                 }
                 let why = "neither the slot stream nor the admin connection has answered for a while";

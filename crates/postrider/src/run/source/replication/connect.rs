@@ -12,6 +12,7 @@ use postrider_relay::Lsn;
 use tracing::info;
 
 use super::acknowledge::Acknowledger;
+use super::check_state::CheckState;
 use super::phase::{Phase, Reading};
 use super::session::SlotSession;
 use super::stall::StallDetector;
@@ -253,9 +254,7 @@ async fn open_session(
         phase: Phase::Reading(Box::new(Reading { stream, acks: Acknowledger::new(admin, target.slot()) })),
         backfill,
         admin: Some(admin.clone()),
-        running_check: None,
-        last_check: None,
-        check_failure: None,
+        checks: CheckState::default(),
         last_frame_at: Instant::now(),
         superseded: Box::pin(admin.wait_until_superseded()),
         stall: StallDetector::default(),

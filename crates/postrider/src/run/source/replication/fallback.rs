@@ -34,7 +34,7 @@ impl SlotSession {
         info!("streaming of large transactions is paused, and the server reads the WAL again: {cause}");
         reading.replace_walsender(Protocol::AtCommit);
         // The check would find that the old walsender has left the slot.
-        self.running_check = None;
+        self.checks.cancel();
         // If a check has already failed for that reason, its connection still works, and a new login may be refused.
         self.admin.get_or_insert_with(|| reading.acks.admin.clone());
         Ok(())

@@ -1,7 +1,7 @@
 //! One replication session, from taking the slot until the connections are dropped.
 //!
 //! A session consists of a replication connection and an SQL connection that checks the slot and the publication.
-//! At most one check runs at a time. [`super::check`], [`super::fallback`] and [`super::unsendable`] have further methods.
+//! [`super::check`], [`super::fallback`] and [`super::unsendable`] have further methods.
 //!
 //! A backfill session holds the slot without reading it, and sends the rows of `postrider.existing` instead. That keeps
 //! other relays in standby, so that newer events cannot overtake those rows. Its positions are page numbers and are never
@@ -14,11 +14,12 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use postrider_postgres::internal::preflight::tables::Unlisted;
 use postrider_postgres::internal::setup;
 use postrider_postgres::internal::source::Replaced;
-use postrider_postgres::{Admin, AdvanceTo, BackfillReader, Error, Inspection, RelayTarget, Server};
-use postrider_relay::{CheckId, Frame, Lsn, Watermark};
+use postrider_postgres::{Admin, AdvanceTo, BackfillReader, Error, RelayTarget, Server};
+use postrider_relay::{Frame, Lsn, Watermark};
 use tokio::time::timeout;
 
 use super::Settings;
+use super::check_state::CheckState;
 use super::memory::Memory;
 use super::phase::{Phase, Reading, Wakeup, wait_for_stream};
 use super::stall::StallDetector;
@@ -48,29 +49,12 @@ pub(super) struct SlotSession {
     /// The SQL connection, unless the last check has failed on it. In [`Phase::Blocked`], a running check takes it and hands
     /// it back.
     pub(super) admin: Option<Admin>,
-    pub(super) running_check: Option<(CheckId, BoxFuture<'static, CheckResult>)>,
-    /// The latest check, which is repeated if the walsender's exit left it unanswered.
-    pub(super) last_check: Option<CheckId>,
-    /// Since when the checks have been failing, and the latest error.
-    pub(super) check_failure: Option<(Instant, Error)>,
+    pub(super) checks: CheckState,
     /// When [`Self::next`] last returned a frame, or else when the walsender started.
     pub(super) last_frame_at: Instant,
     /// Completes when another server has been promoted.
     pub(super) superseded: BoxFuture<'static, String>,
     pub(super) stall: StallDetector,
-}
-
-/// The result of a check.
-pub(super) struct CheckResult {
-    /// The SQL connection, if it is still usable.
-    pub(super) admin: Option<Admin>,
-    /// The check has signalled to `slot advance` that an unsendable transaction may be skipped.
-    pub(super) allowed_skip: bool,
-    /// Whether the walsender is working. This is asked only while the stream is behind.
-    pub(super) is_busy: Option<bool>,
-    /// The transactions that have caused a fallback had ended before the inspection.
-    pub(super) have_awaited_ended: bool,
-    pub(super) inspection: Result<Box<Inspection>, Error>,
 }
 
 /// Why a session cannot continue.
@@ -98,14 +82,10 @@ impl SlotSession {
             self.stall.on_backpressure();
         }
         loop {
-            let check = async {
-                let (id, check) = self.running_check.as_mut()?;
-                Some((*id, check.await))
-            };
             let event = tokio::select! {
                 // A check may find a fatal problem, so it takes priority over new frames.
                 biased;
-                Some((id, result)) = check => {
+                Some((id, result)) = self.checks.finish() => {
                     let event = self.on_check_result(memory, id, result)?;
                     // A relay that is stopping or has no room for frames would gain nothing from a new walsender.
                     if accepting && let Some(SourceEvent::Checked(_, _, Some(inspection))) = &event {
@@ -188,7 +168,7 @@ impl SlotSession {
     pub(super) fn on_fenced(&mut self, error: Error) {
         self.phase.replace_with(|phase| match phase {
             Phase::Reading(mut reading) if !reading.stream.is_replacing() => {
-                self.running_check = None;
+                self.checks.cancel();
                 Phase::WalsenderExited(Box::pin(async move {
                     let stream = &mut reading.stream;
                     let (frames, error) = stream.drain_until_error(FINAL_ERROR_TIMEOUT).await.ok_or(error)?;
@@ -249,7 +229,7 @@ impl SlotSession {
     /// Describes the failure that has kept the relay from acknowledging for too long.
     fn frozen_slot(&self) -> Option<String> {
         let Phase::Reading(reading) = &self.phase else { return None };
-        let mut failures = self.check_failure.iter().chain(&reading.acks.failure);
+        let mut failures = self.checks.failure().into_iter().chain(&reading.acks.failure);
         let (since, error) = failures.find(|(since, _)| since.elapsed() > self.settings.stalled_after)?;
         Some(format!("the slot has not advanced for {} s: failed to {error}", since.elapsed().as_secs()))
     }

@@ -39,7 +39,7 @@ impl SlotSession {
         match unsendable.stage {
             Stage::Delivering => {
                 unsendable.stage = Stage::CaughtUp;
-                if self.running_check.is_none() {
+                if !self.checks.is_running() {
                     self.repeat_last_check(memory);
                 }
             }
