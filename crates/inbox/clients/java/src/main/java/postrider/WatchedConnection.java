@@ -25,6 +25,7 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
         }
     }
 
+    /** Some wrappers make this wait for the running statement, so call it only on a thread that may wait. */
     boolean isClosed() {
         try {
             return handle.isClosed();
@@ -35,13 +36,16 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
 
     /** Null if it is unknown. A pooler invents the number. */
     Integer backendPid() {
-        return driver == null || isClosed() ? null : driver.getBackendPID();
+        return driver == null ? null : driver.getBackendPID();
     }
 
     /** Closes the socket, unless the pool may have lent the connection to someone else. */
     void abort() {
-        if (!isClosed()) {
-            Watch.closeSocket(driver == null ? handle : driver);
+        // This ends a statement that isClosed would wait for. JDBC lets a closed handle ignore the call.
+        // It has its own thread, because other wrappers make abort wait instead.
+        Background.THREADS.execute(() -> Watch.closeSocket(handle));
+        if (driver != null && !isClosed()) {
+            Watch.closeSocket(driver);
         }
     }
 

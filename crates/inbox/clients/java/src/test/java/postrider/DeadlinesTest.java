@@ -6,8 +6,11 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.zaxxer.hikari.HikariDataSource;
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.time.Duration;
 import java.util.List;
 import java.util.UUID;
@@ -88,6 +91,38 @@ class DeadlinesTest {
         expectCalls(2, processor, (message, database) -> {
             if (calls.get() == 1) {
                 proxy.silence();
+            }
+        });
+    }
+
+    @Test
+    @Execution(ExecutionMode.CONCURRENT)
+    void aCutBehindAWrapperThatSerializesItsCallsCostsNoAttempt() throws Exception {
+        var source = new DelegatingDataSource(proxy.source) {
+            @Override
+            public Connection getConnection() throws SQLException {
+                return (Connection) serialized(super.getConnection(), Connection.class, new Object());
+            }
+        };
+        expectCalls(2, processor(new Pool(source)), (message, database) -> {
+            if (calls.get() == 1) {
+                proxy.silence();
+            }
+            Query.execute(database, "select 1");
+        });
+    }
+
+    /** As in the AWS JDBC wrapper, every call but {@code abort} waits for the running statement. */
+    private static Object serialized(Object target, Class<?> type, Object lock) {
+        return Proxy.newProxyInstance(Loan.class.getClassLoader(), new Class<?>[] {type}, (self, method, arguments) -> {
+            synchronized (method.getName().equals("abort") ? new Object() : lock) {
+                try {
+                    var result = method.invoke(target, arguments);
+                    var returned = method.getReturnType();
+                    return Statement.class.isAssignableFrom(returned) ? serialized(result, returned, lock) : result;
+                } catch (InvocationTargetException error) {
+                    throw error.getCause();
+                }
             }
         });
     }
