@@ -12,7 +12,7 @@ from django.db.transaction import atomic
 
 from ._database import current, errors
 from ._database.adapters import fetch_at_once, unexpected
-from ._database.cursors import ServerCursors
+from ._database.django_leftovers import Leftovers
 from ._database.routing import in_one_message
 from ._model import asks_to_exit
 from ._telemetry.log import log
@@ -32,6 +32,7 @@ class Transaction:
         if getattr(connection, "vendor", None) != "postgresql":
             raise unexpected("django.db.connection or connections[alias], for PostgreSQL", connection)
         self._connection = connection
+        self._leftovers = Leftovers(connection)
 
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         self._connection.validate_thread_sharing()
@@ -52,7 +53,8 @@ class Transaction:
     def for_handler(self) -> Iterator[Any]:
         connection = self._connection
         earlier = len(connection.run_on_commit)
-        yield connection
+        with self._leftovers.around_handler():
+            yield connection
         # atomic() would roll back without an error, and the message would be acknowledged.
         connection.validate_no_broken_transaction()
         if hooks := connection.run_on_commit[earlier:]:
@@ -96,26 +98,26 @@ class Database:
             )
         self._recycle()
         driver, is_standby, is_in_test = None, False, connection.in_atomic_block
-        cursors = ServerCursors()
+        transaction = Transaction(connection)
         try:
             with atomic(self._alias, durable=True):
                 current.attach(driver := connection.connection)
                 if not is_in_test:
                     # This is the first hook, so its error keeps Django from running the others.
                     connection.on_commit(partial(_confirm_commit, connection))
-                with (
-                    cursors.recording(connection, "chunked_cursor"),
-                    cursors.recording(driver, "server_cursor_factory"),
-                ):
-                    yield Transaction(connection)
+                with transaction._leftovers.recording():
+                    yield transaction
         except Error as error:
             is_standby = errors.is_from_standby(error)
             raise
         finally:
             current.attach(None)
+            # Django keeps a new connection even if it could not set its time zone or its role.
+            if has_failed_setup := driver is None and not is_in_test:
+                driver = connection.connection
             if is_standby or current.is_aborted() or (driver is not None and driver.closed):
                 _discard_all(connection)
-            elif not is_in_test and _has_leftovers(connection, cursors):
+            elif has_failed_setup or (not is_in_test and transaction._leftovers.need_new_connection()):
                 _close(connection)
             self._recycle()
 
@@ -139,11 +141,6 @@ class Database:
                 connection.close_if_unusable_or_obsolete()
             except Error as error:
                 log.debug("cannot close the connection of %r: %s", connection.alias, error)
-
-
-def _has_leftovers(connection: Any, cursors: ServerCursors) -> bool:
-    """A generator that a failed handler has left inside `atomic()` keeps the whole transaction open."""
-    return cursors.are_left_behind() or (current.has_failed_handler() and connection.in_atomic_block)
 
 
 def _discard_all(connection: Any) -> None:

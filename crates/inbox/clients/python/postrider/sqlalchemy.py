@@ -1,7 +1,7 @@
 """Gives handlers an SQLAlchemy `Session` that is part of the inbox's transaction."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from threading import get_ident
@@ -13,7 +13,7 @@ from sqlalchemy import Transaction as ConnectionTransaction
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
-from ._database import current, errors
+from ._database import current, errors, frames
 from ._database.adapters import ATTEMPT_ENDED, unexpected
 from ._database.cursors import ServerCursors
 from ._model import asks_to_exit
@@ -49,8 +49,10 @@ class Transaction:
         self._sessions = sessions
         #: The sessions that wait for the commit. Only a `Database` knows when that happens.
         self._waiting: list[_LentSession] | None = None
+        self._callers = _Callers(get_ident)
 
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        self._callers.admit()
         for statement in setup:
             self._connection.exec_driver_sql(statement)
         named = {f"p{index}": value for index, value in enumerate(parameters)}
@@ -66,7 +68,7 @@ class Transaction:
         session = factory(bind=self._connection, **_JOIN)
         lent = _LentSession(session, self._waiting)
         try:
-            with _current(registry, session):
+            with self._callers.admitting_all(), _current(registry, session), _ending_generators():
                 yield session
                 lent.finish(session)
         finally:
@@ -90,6 +92,7 @@ class Database:
             _require_transactions(connection)
             transaction = Transaction(connection, self._sessions)
             transaction._waiting = []
+            transaction._callers.guard(connection)
             cursors = ServerCursors()
             try:
                 with connection.begin(), _recording(cursors, connection):
@@ -184,6 +187,52 @@ class _LentSession:
             self._swap_options()
             vars(session)["get_bind"] = _refuse
             session.close()
+
+
+class _Callers:
+    """Refuses the statements of a thread or task that has outlived its handler.
+
+    Revoking the session is not enough, because a running flush already has the connection. Its remaining
+    statements would follow the rollback, and the connection's next user would commit them.
+    """
+
+    def __init__(self, identify: Callable[[], object]) -> None:
+        self._identify = identify
+        self._admitted: set[object] = set()
+        self._admits_all = True
+
+    def guard(self, connection: Any) -> None:
+        """The listener ends with this `Connection`, which serves one checkout from the pool."""
+        event.listen(connection, "before_cursor_execute", self._check)
+
+    def admit(self) -> None:
+        """Notes that the current thread or task is the library's."""
+        self._admitted.add(self._identify())
+
+    @contextmanager
+    def admitting_all(self) -> Iterator[None]:
+        """Surrounds a handler, which may pass its session to other threads or tasks."""
+        self.admit()
+        self._admits_all = True
+        try:
+            yield
+        finally:
+            self._admits_all = False
+
+    def _check(self, *_: object) -> None:
+        if not self._admits_all and self._identify() not in self._admitted:
+            _refuse()
+
+
+@contextmanager
+def _ending_generators() -> Iterator[None]:
+    """Lets the generators of a failed handler run their cleanup while the session is still the handler's."""
+    try:
+        yield
+    except BaseException as error:
+        if frames.hold_generator(error):
+            frames.clear(error)
+        raise
 
 
 class _Muted:

@@ -5,8 +5,8 @@ collector would close that cursor in the middle of another transaction, and so a
 their rows in memory. `drivers.close_if_left_busy` deals with an unfinished stream or COPY.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from . import current
@@ -21,32 +21,39 @@ class ServerCursors:
     def add(self, cursor: object) -> None:
         self._opened.append(cursor)
 
-    @contextmanager
-    def recording(self, owner: object, factory: str) -> Iterator[None]:
-        """Adds the cursors that the attribute `factory` of `owner` creates, if there is such an attribute."""
-        create = getattr(owner, factory, None)
-        if create is None:
-            yield
-            return
+    def recording(self, owner: object, factory: str) -> AbstractContextManager[None]:
+        return recording(owner, factory, self.add)
 
-        def create_and_add(*arguments: Any, **options: Any) -> object:
-            self.add(cursor := create(*arguments, **options))
-            return cursor
-
-        is_inherited = factory not in vars(owner)
-        setattr(owner, factory, create_and_add)
-        try:
-            yield
-        finally:
-            setattr(owner, factory, create)
-            if is_inherited:
-                delattr(owner, factory)
+    def are_open(self) -> bool:
+        return any(map(is_open, self._opened))
 
     def are_left_behind(self) -> bool:
-        return current.has_failed_handler() and any(map(_is_open, self._opened))
+        return current.has_failed_handler() and self.are_open()
 
 
-def _is_open(cursor: object) -> bool:
+@contextmanager
+def recording(owner: object, factory: str, add: Callable[[object], None]) -> Iterator[None]:
+    """Adds the cursors that the attribute `factory` of `owner` creates, if there is such an attribute."""
+    create = getattr(owner, factory, None)
+    if create is None:
+        yield
+        return
+
+    def create_and_add(*arguments: Any, **options: Any) -> object:
+        add(cursor := create(*arguments, **options))
+        return cursor
+
+    is_inherited = factory not in vars(owner)
+    setattr(owner, factory, create_and_add)
+    try:
+        yield
+    finally:
+        setattr(owner, factory, create)
+        if is_inherited:
+            delattr(owner, factory)
+
+
+def is_open(cursor: object) -> bool:
     # SQLAlchemy's wrapper of an asynchronous cursor drops that cursor when it is closed.
     inner = getattr(cursor, "_cursor", cursor)
     return inner is not None and not getattr(inner, "closed", False)

@@ -1,5 +1,6 @@
 """Gives handlers an SQLAlchemy `AsyncSession` that is part of the inbox's transaction."""
 
+from asyncio import current_task
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -41,8 +42,10 @@ class Transaction:
         self._sessions = sessions
         #: The sessions that wait for the commit. Only a `Database` knows when that happens.
         self._waiting: list[blocking._LentSession] | None = None
+        self._callers = blocking._Callers(current_task)
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
+        self._callers.admit()
         return await self._source.run_sync(
             lambda it: blocking.Transaction(it).fetch(query, parameters, setup)
         )
@@ -56,7 +59,7 @@ class Transaction:
         session = factory(bind=self._source, **blocking._JOIN)
         lent = blocking._LentSession(session.sync_session, self._waiting)
         try:
-            with blocking._current(registry, session):
+            with self._callers.admitting_all(), blocking._current(registry, session):
                 yield session
                 await session.run_sync(lent.finish)
         finally:
@@ -83,6 +86,7 @@ class Database:
                     await connection.run_sync(blocking._require_transactions)
                     transaction = Transaction(connection, self._sessions)
                     transaction._waiting = []
+                    transaction._callers.guard(connection.sync_connection)
                     cursors = ServerCursors()
                     try:
                         async with connection.begin():
