@@ -30,7 +30,8 @@ const WEEKLY: &[&str] = &[
     // for half of the consumer loops in most other scenarios.
     "inbox/clients conformance::all::deferred_messages_keep_their_order_through_a_pooler",
     "inbox/clients conformance::all::faults_have_the_same_results_in_every_mode_through_a_pooler",
-    // This test runs every adapter with each of its drivers behind PgBouncer and Pgpool-II. CI runs three of them.
+    // These tests run every adapter with each of its drivers behind PgBouncer and Pgpool-II, and through a restart.
+    // CI runs three of them without the restart.
     "inbox/clients conformance::poolers::every_",
     // These tests take the database away from four competing replicas. CI does so for an active consumer and its standby.
     "inbox/clients conformance::all::an_outage_of_competing_replicas",

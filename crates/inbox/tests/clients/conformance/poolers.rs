@@ -4,6 +4,7 @@
 //! has commit hooks, the consumer prints `hook ID` from one. `CONFORMANCE_LOOP` limits the languages.
 
 mod helpers;
+mod restart;
 mod servers;
 
 use std::time::Duration;
@@ -60,8 +61,19 @@ async fn every_driver_works_behind_poolers() -> Result<()> {
     check(EVERY_DRIVER, &Loop::ALL).await
 }
 
-/// Checks the adapters with their drivers, and the `loops` with their own connections.
+#[tokio::test]
+async fn every_driver_catches_up_after_a_restart() -> Result<()> {
+    run_all(build_cases(EVERY_DRIVER, &Loop::ALL).await?, restart::catch_up).await
+}
+
 async fn check(adapters: &[(&str, &[&'static str])], loops: &[Loop]) -> Result<()> {
+    let cases = build_cases(adapters, loops).await?;
+    let cluster = Cluster::start().await?;
+    run_all(cases, async |case| case.run(&cluster).await).await
+}
+
+/// Builds the adapters with their drivers, and the `loops` with their own connections.
+async fn build_cases(adapters: &[(&str, &[&'static str])], loops: &[Loop]) -> Result<Vec<Case>> {
     let mut cases: Vec<_> =
         loops.iter().map(|kind| Case::new(*kind, Variant::Plain, "its own pool")).collect();
     for (name, drivers) in adapters {
@@ -72,10 +84,13 @@ async fn check(adapters: &[(&str, &[&'static str])], loops: &[Loop]) -> Result<(
     cases.retain(|case| selected.contains(&case.subject.kind));
     // If a build fails, its case reports the error when it starts the consumer.
     join_all(cases.iter().map(|case| case.subject.build())).await;
+    Ok(cases)
+}
 
-    let cluster = Cluster::start().await?;
+/// Runs a few cases at a time, and reports all that fail.
+async fn run_all(cases: Vec<Case>, run: impl AsyncFn(Case) -> Result<()>) -> Result<()> {
     let runs = cases.into_iter().map(async |case| {
-        let result = case.run(&cluster).await;
+        let result = run(case).await;
         let name = format!("{:?} {:?} with {}", case.subject.kind, case.subject.mode.variant, case.driver);
         let failure = result.err().map(|error| format!("{name}: {error:#}"));
         eprintln!("finished {}", failure.as_ref().unwrap_or(&name));
@@ -93,6 +108,11 @@ impl Case {
         Self { subject: Subject { kind, mode }, driver }
     }
 
+    async fn start(self, env: &TestEnv, port: u16) -> Result<Consumer> {
+        let variable = Some(("POOLED_DRIVER", self.driver.to_owned()));
+        self.subject.start_at(env, port, |settings| settings.variable = variable).await
+    }
+
     async fn run(self, cluster: &Cluster) -> Result<()> {
         let consume = async |env: &TestEnv, port: u16| self.consume(env, port).await;
         tokio::try_join!(beside_a_neighbour(consume), cluster.behind_pgpool(consume)).map(drop)
@@ -102,8 +122,7 @@ impl Case {
     async fn consume(self, env: &TestEnv, port: u16) -> Result<()> {
         env.execute(neighbour::SCHEMA).await?;
         env.execute("select setval('flaky_calls', 1)").await?;
-        let variable = Some(("POOLED_DRIVER", self.driver.to_owned()));
-        let consumer = self.subject.start_at(env, port, |settings| settings.variable = variable).await?;
+        let consumer = self.start(env, port).await?;
 
         let mut ids: Vec<_> = (0..MESSAGES).map(|number| format!("E-{number:02}")).collect();
         let blocker = env.block_handler().await?;
