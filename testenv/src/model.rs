@@ -108,6 +108,8 @@ pub struct Runner {
     pub patience: Duration,
     /// The time that is reserved for each step between the scheduling of an event and its due time.
     step_time: Duration,
+    /// Whether a sequence ends with a run of `postrider verify`.
+    pub verifies: bool,
     /// The races of all sequences so far.
     pub races: Races,
 }
@@ -121,6 +123,7 @@ impl Runner {
             clusters: Clusters::start().await?,
             patience: LIMIT,
             step_time: Duration::from_secs(2),
+            verifies: true,
             races: Races::default(),
         })
     }
@@ -238,6 +241,15 @@ impl Runner {
                 let [all, others] = self.races.steps.entry(step.kind()).or_default();
                 (*all, *others, has_raced) = (*all + 1, *others + u64::from(models[0] != first), true);
             }
+        }
+        // After a race, events may fall due without a step.
+        if self.verifies
+            && matches!(outcome, Outcome::Passed)
+            && (due.is_none() || !has_raced)
+            && let Err(error) = driver.verify(&models[0]).await
+        {
+            outcome =
+                Outcome::Failed(Failure { sequence: sequence.clone(), difference: format!("{error:#}") });
         }
         driver.finish().await?;
         Ok(outcome)

@@ -1,4 +1,4 @@
-//! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `erase` and `inbox`.
+//! Queries behind the operator commands `quarantine`, `scheduled`, `replay`, `find`, `verify`, `erase` and `inbox`.
 //!
 //! This file has two operations that belong to none of them: the test event, and the check of the publication for
 //! `doctor --fix`.
@@ -10,6 +10,7 @@ pub mod erase;
 pub(crate) mod events;
 pub(crate) mod filter;
 pub(crate) mod find;
+mod inbox_lookup;
 pub(crate) mod inbox_rows;
 pub(crate) mod quarantine_view;
 pub(crate) mod replay;
@@ -30,7 +31,9 @@ use crate::sql::target::{RelayTarget, TableName};
 pub use column_values::{DeclaredValues, count_values, declared_values};
 pub use compat::wait_for_backlogs;
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
+pub use find::scan::{Examined, Page, Scan, ScannedRow, Standing};
 pub use find::{find_events, has_stored_events};
+pub use inbox_lookup::{InboxLookup, InboxState};
 pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};
 pub use quarantine_view::{
     parked_events, parked_message, parked_positions, parked_totals, scheduled_positions, undelivered,

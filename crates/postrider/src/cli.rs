@@ -20,7 +20,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use postrider_postgres::{AdvanceTo, SlotOptions};
 
-pub(crate) use events::{Erase, EventFilter, Find};
+pub(crate) use events::{Erase, EventFilter, Find, Verify};
 pub(crate) use inbox::{Inbox, MessageSelection};
 pub(crate) use parked::{Parked, Selection};
 pub(crate) use prune::Prune;
@@ -64,6 +64,8 @@ pub(crate) enum Command {
     Status(Status),
     /// Show where events are, and what to do about those that have not arrived
     Find(Find),
+    /// Compare the outbox with a consumer's inbox, and show the events that are missing
+    Verify(Verify),
     /// Print the outcome of each event as the relay publishes it
     Tail(Tail),
     /// List, create, drop or advance replication slots
@@ -331,6 +333,14 @@ fn advance_to(text: &str) -> Result<AdvanceTo, postrider_relay::LsnError> {
 /// Rejects an empty name or id, which usually comes from an unset shell variable.
 fn non_empty() -> NonEmptyStringValueParser {
     NonEmptyStringValueParser::new()
+}
+
+fn amqp_name(text: &str) -> Result<String, &'static str> {
+    if (1..=255).contains(&text.len()) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected a name of 1 to 255 bytes")
+    }
 }
 
 #[cfg(test)]

@@ -29,8 +29,10 @@ mod status;
 mod status_column;
 mod tail;
 mod unread;
+mod verify;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use postrider_postgres::internal::preflight::{self, Intent};
 use postrider_postgres::{Admin, Error, RelayTarget, Server};
@@ -59,15 +61,18 @@ pub(crate) use slot::slot;
 pub(crate) use sql::sql;
 pub(crate) use status::status;
 pub(crate) use tail::tail;
+pub(crate) use verify::verify;
 
 /// The exit code for a usage error, such as a missing `--yes`. Nothing has been changed.
 const EXIT_USAGE: u8 = 2;
 
 /// The settings for the database at `postgres.url`. Only the operator decides how long a command may take.
 fn server(config: &Config) -> Result<Server, ConfigError> {
-    Ok(build::server(config)?.without_deadlines(|what, waited| {
-        print_stderr(&format!("waiting for PostgreSQL to {what}: {} s so far", waited.as_secs()));
-    }))
+    Ok(build::server(config)?.without_deadlines(report_wait))
+}
+
+fn report_wait(what: &str, waited: Duration) {
+    print_stderr(&format!("waiting for PostgreSQL to {what}: {} s so far", waited.as_secs()));
 }
 
 async fn connect(config: &Config) -> anyhow::Result<Admin> {

@@ -141,6 +141,7 @@ async fn dispatch(command: Command, loaded: Loaded, recent: Recent) -> anyhow::R
         Command::Queue(queue) => commands::queue(&loaded.config, &queue).await,
         Command::Prune(prune) => commands::prune(&loaded.config, &prune).await,
         Command::Find(find) => Box::pin(commands::find(&loaded.config, &find)).await,
+        Command::Verify(verify) => Box::pin(commands::verify(&loaded, &verify)).await,
         Command::Erase(erase) => commands::erase(&loaded.config, &erase).await,
         Command::Doctor(doctor) => Box::pin(commands::doctor(&loaded.config, doctor)).await,
         Command::Status(status) if status.live => commands::live(&loaded.config).await,

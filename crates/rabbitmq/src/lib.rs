@@ -62,4 +62,5 @@ pub mod internal {
     pub use crate::protocol::handshake::release_series;
     pub use crate::tools::canary::{missing_canary_permissions, refused_canary_queue};
     pub use crate::tools::inspect::{first_refused_key, refused_creation};
+    pub use crate::tools::topology::length::{QueueLength, queue_length};
 }

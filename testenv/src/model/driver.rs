@@ -11,6 +11,7 @@ mod queues;
 mod races;
 mod rollout;
 mod tables;
+mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -71,7 +71,7 @@ pub(super) struct Event {
 }
 
 impl Event {
-    fn is_timed(&self) -> bool {
+    pub(super) fn is_timed(&self) -> bool {
         matches!(self.shape, Shape::Later | Shape::Timer)
     }
 

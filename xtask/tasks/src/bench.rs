@@ -23,6 +23,7 @@ mod table;
 mod throughput;
 mod timers;
 mod traces;
+mod verify;
 mod waiting;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -68,6 +69,9 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
     }
     if !arguments.timers.is_empty() {
         return timers::measure(&env, &arguments.timers, |title| arguments.selects(title)).await;
+    }
+    if !arguments.verify.is_empty() {
+        return verify::measure(&env, &arguments.verify, |title| arguments.selects(title)).await;
     }
     if !arguments.waiting.is_empty() {
         env.set_rtt_ms(arguments.rtt[0])?;
@@ -152,6 +156,7 @@ pub(crate) async fn smoke() -> Result<()> {
         .await
         .context("compare with a poller")?;
     busy::measure(&env, 100, None, |title| title.ends_with("one event")).await.context("run a bulk job")?;
+    verify::measure(&env, &[case.events], |title| title == "all missing").await.context("measure verify")?;
     polling::compare(&env, case, steady, 1, None).await.context("compare the sources")
 }
 

@@ -10,7 +10,9 @@ use crate::preflight::coverage::gap::Gap;
 use crate::preflight::schema_level::SchemaLevel;
 
 pub(super) use conditions::undecided_rows;
-pub(crate) use conditions::{may_be_given_up, may_be_skipped, may_have_changed};
+pub(crate) use conditions::{
+    is_after_skipped_ranges, may_be_given_up, may_be_older, may_be_skipped, may_have_changed,
+};
 
 const RECORD: &str = "record the skipped rows";
 

@@ -139,7 +139,7 @@ where n.nspname = 'postrider' and c.relname = 'inbox_deferred' and pg_relation_s
 
 /// Whether any message may be deferred. If not, the other functions find none without needing a privilege, so the
 /// roles of an inbox that defers nothing need no further grants.
-async fn may_exist(admin: &Admin) -> Result<bool, Error> {
+pub(super) async fn may_exist(admin: &Admin) -> Result<bool, Error> {
     admin.exists("look for deferred messages", Operation::ReadInbox, MAY_EXIST, &[]).await
 }
 
@@ -254,7 +254,11 @@ async fn select(
 async fn read(admin: &Admin, statement: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
     let what = "read the deferred messages";
     let rows = admin.query_within(what, Operation::ReadInbox, SCAN_TIMEOUT, statement, parameters).await;
-    rows.map_err(|error| with_grant(error, admin, "read", "select on postrider.inbox_deferred"))
+    rows.map_err(|error| with_select_grant(error, admin))
+}
+
+pub(super) fn with_select_grant(error: Error, admin: &Admin) -> Error {
+    with_grant(error, admin, "read", "select on postrider.inbox_deferred")
 }
 
 /// Calls the function `inbox_<verb>` in a transaction of its own.

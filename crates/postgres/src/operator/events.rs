@@ -183,16 +183,13 @@ pub(crate) async fn last_rows<T>(
     filter: &EventFilter,
     limit: u32,
     more: impl Fn(&Outbox) -> String,
-    mut keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
+    keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
 ) -> Result<Vec<T>, Error> {
-    let what = "look for the events";
     let table = |outbox: &Outbox| {
         format!(
-            "select e.number, e.outbox, {}, {}, {}, {}
+            "select e.number, {}, {}
              from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
-            outbox.bytes(admin.0.encoding),
-            outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
-            unix_us(outbox.time().as_deref().unwrap_or("null")),
+            row_columns(admin, outbox),
             more(outbox),
             outbox.from(),
             outbox.oid
@@ -208,19 +205,41 @@ pub(crate) async fn last_rows<T>(
         "with e as materialized (select * from ({ordered}) e order by e.number desc limit {limit}) {} order by 1",
         outboxes.iter().map(table).collect::<Vec<_>>().join(" union all ")
     );
-    source::create_helper_functions(admin, what, &statement).await?;
+    read_rows(admin, outboxes, &statement, keep).await
+}
+
+/// The select list from which [`read_rows`] builds an [`OutboxRow`], for the row `o`.
+pub(super) fn row_columns(admin: &Admin, outbox: &Outbox) -> String {
+    format!(
+        "{}::oid as outbox, {} as cells, {} as id_text, {} as time_us",
+        outbox.oid,
+        outbox.bytes(admin.0.encoding),
+        outbox.part(Role::Id).map_or("null::text".to_owned(), |id| format!("format('%s', {id})")),
+        unix_us(outbox.time().as_deref().unwrap_or("null")),
+    )
+}
+
+/// Runs a statement that selects [`row_columns`], and passes one row at a time to `keep`.
+pub(super) async fn read_rows<T>(
+    admin: &Admin,
+    outboxes: &[Outbox],
+    statement: &str,
+    mut keep: impl FnMut(OutboxRow, &tokio_postgres::Row) -> T,
+) -> Result<Vec<T>, Error> {
+    let what = "look for the events";
+    source::create_helper_functions(admin, what, statement).await?;
     let read = |row: &tokio_postgres::Row| {
-        let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>(1))?;
+        let outbox = outboxes.iter().find(|outbox| outbox.oid == row.get::<_, u32>("outbox"))?;
         let names: Vec<_> = outbox.names().map(str::as_bytes).collect();
         let types: Vec<_> = outbox.columns.iter().map(|column| column.type_id).collect();
         let frames = [
             frames::relation(outbox.oid, &names, &types),
-            frames::insert(outbox.oid, &row.get::<_, Vec<_>>(2)),
+            frames::insert(outbox.oid, &row.get::<_, Vec<_>>("cells")),
         ];
-        Some(OutboxRow { frames, id: row.get(3), time_us: row.get(4) })
+        Some(OutboxRow { frames, id: row.get("id_text"), time_us: row.get("time_us") })
     };
     let mut kept = Vec::new();
-    let query = admin.0.client.for_each_row(&statement, |result| {
+    let query = admin.0.client.for_each_row(statement, |result| {
         kept.extend(read(&result).map(|row| keep(row, &result)));
     });
     let result = admin.with_timeout(what, Operation::Operate, SCAN_TIMEOUT, query).await;

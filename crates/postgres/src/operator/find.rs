@@ -1,11 +1,15 @@
-//! Collects what the database knows about some events, for `postrider find`.
+//! Collects what the database knows about some events, for `postrider find` and `postrider verify`.
 //!
 //! A row counts as passed under the rule by which it is pruned ([`crate::prune::delivered`]), applied to one
 //! relay. The quarantine is read afterwards, so it has the row of every passed event that was not delivered.
 
 mod outstanding;
+pub(super) mod scan;
+
+use std::collections::BTreeMap;
 
 use postrider_relay::{Columns, Role};
+use tokio_postgres::Row;
 
 pub use self::outstanding::Outstanding;
 use super::events::{EventFilter, OutboxRow, last_rows, searchable_outboxes, unix_us};
@@ -24,6 +28,8 @@ use crate::sql::quote::text_array;
 use crate::sql::state::RowState::Delivered;
 use crate::sql::target::RelayTarget;
 use crate::{preflight, prune};
+
+const WHAT: &str = "look for the events";
 
 /// What the relay's position proves about an outbox row.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,41 +109,75 @@ pub async fn find_events(
     mut on_row: impl FnMut(&OutboxRow, i64),
     ask_relay: impl AsyncFn() -> Option<Outstanding>,
 ) -> Result<FoundEvents, Error> {
-    let (what, slot) = ("look for the events", target.slot());
     preflight::require_current_schema(admin).await?;
     let outboxes = searchable_outboxes(admin, target, columns, filter).await?;
-    let is_active = has_active_relay(admin, target).await?;
-    let limits = prune::own_limits(admin, target, is_active).await?;
-    let mut passed = std::collections::BTreeMap::new();
-    let mut marks = std::collections::BTreeMap::new();
-    for outbox in &outboxes {
-        marks.insert(outbox.oid, mark_evidence(admin, target, outbox).await?);
-        if let Ok(limits) = &limits {
-            passed.insert(outbox.oid, limits.passed_rows(admin, outbox).await?.condition);
-        }
+    let evidence = Evidence::read(admin, target, &outboxes).await?;
+    let judge = |row: OutboxRow, result: &Row| {
+        on_row(&row, result.get("now_us"));
+        evidence.judge(row, result)
+    };
+    let more = |outbox: &Outbox| evidence.columns(outbox);
+    let mut rows = last_rows(admin, &outboxes, columns, filter, limit, more, judge).await?;
+    if evidence.is_active {
+        Box::pin(outstanding::pass_others(admin, target, &mut rows, ask_relay)).await?;
     }
-    let gaps = preflight::inspect(admin, target).await?.gaps();
+    let stored = stored_events(admin, target.slot(), &filter.stored_condition(), limit).await?;
+    if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
+        outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
+    }
+    evidence.complete(admin, rows, stored).await
+}
 
-    let evidence = |outbox: &Outbox| {
-        let passed = passed.get(&outbox.oid).map_or("false", String::as_str);
+/// How far one relay had come when a search began.
+struct Evidence {
+    slot: String,
+    is_active: bool,
+    /// Why the relay's position proves nothing.
+    problem: Option<FatalProblem>,
+    /// For the OID of each table, the SQL condition that the relay has passed the row `o`.
+    passed: BTreeMap<u32, String>,
+    /// For the OID of each table, the result of [`mark_evidence`].
+    marks: BTreeMap<u32, String>,
+    gaps: Vec<Gap>,
+}
+
+impl Evidence {
+    /// Waits a few seconds for a relay that is running but behind.
+    async fn read(admin: &Admin, target: &RelayTarget, outboxes: &[Outbox]) -> Result<Self, Error> {
+        let is_active = has_active_relay(admin, target).await?;
+        let limits = prune::own_limits(admin, target, is_active).await?;
+        let (mut passed, mut marks) = (BTreeMap::new(), BTreeMap::new());
+        for outbox in outboxes {
+            marks.insert(outbox.oid, mark_evidence(admin, target, outbox).await?);
+            if let Ok(limits) = &limits {
+                passed.insert(outbox.oid, limits.passed_rows(admin, outbox).await?.condition);
+            }
+        }
+        let gaps = preflight::inspect(admin, target).await?.gaps();
+        Ok(Self { slot: target.slot().to_owned(), is_active, problem: limits.err(), passed, marks, gaps })
+    }
+
+    /// The select list that [`Self::judge`] expects, for the row `o`.
+    fn columns(&self, outbox: &Outbox) -> String {
+        let passed = self.passed.get(&outbox.oid).map_or("false", String::as_str);
         format!(
             "{} as is_marked, {passed} as passed, {} as xid, o.tableoid as relation, {} as cancelled_us,
              {} as may_be_skipped, {} as may_have_changed, ({})::bigint as inserted_us, {} as now_us",
-            marks[&outbox.oid],
+            self.marks[&outbox.oid],
             full_xid("o.xmin"),
             cancelled_us(outbox),
-            may_be_skipped(slot, outbox),
-            may_have_changed(slot, outbox),
+            may_be_skipped(&self.slot, outbox),
+            may_have_changed(&self.slot, outbox),
             outbox.inserted_us().unwrap_or_else(|| "null".to_owned()),
             unix_us("now()")
         )
-    };
-    let judge = |row: OutboxRow, result: &tokio_postgres::Row| {
-        on_row(&row, result.get("now_us"));
+    }
+
+    fn judge(&self, row: OutboxRow, result: &Row) -> FoundRow {
         let (xid, relation) = (result.get("xid"), result.get("relation"));
         let is_marked = result.get::<_, Option<bool>>("is_marked");
-        let proof = match (&limits, gap_of(&gaps, relation, xid)) {
-            (Err(problem), _) => RowProof::Unusable(problem.clone()),
+        let proof = match (&self.problem, gap_of(&self.gaps, relation, xid)) {
+            (Some(problem), _) => RowProof::Unusable(problem.clone()),
             (_, Some(gap)) => RowProof::Gap(gap.clone()),
             _ if is_marked == Some(true) => RowProof::Marked,
             _ if result.get("may_be_skipped") => RowProof::Skipped,
@@ -155,22 +195,24 @@ pub async fn find_events(
             may_have_changed: result.get("may_have_changed"),
             inserted_us: result.get("inserted_us"),
         }
-    };
-    let mut rows = last_rows(admin, &outboxes, columns, filter, limit, evidence, judge).await?;
-    if is_active {
-        Box::pin(outstanding::pass_others(admin, target, &mut rows, ask_relay)).await?;
     }
-    let mut stored = stored_events(admin, slot, &filter.stored_condition(), limit).await?;
-    if stored.len() + rows.len() < filter.ids.len().min(limit as usize) {
-        outboxes.iter().try_for_each(|outbox| filter.check_ids(outbox))?;
+
+    /// Adds the quarantine rows that may belong to `rows` to those in `stored`.
+    async fn complete(
+        &self,
+        admin: &Admin,
+        rows: Vec<FoundRow>,
+        mut stored: Vec<StoredEvent>,
+    ) -> Result<FoundEvents, Error> {
+        let ids = text_array(rows.iter().filter_map(|found| found.id.as_ref()));
+        let related =
+            format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
+        stored.extend(stored_events(admin, &self.slot, &related, u32::MAX).await?);
+        stored.sort_by_key(|row| row.event.position);
+        stored.dedup_by_key(|row| row.event.position);
+        let now = admin.query(WHAT, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
+        Ok(FoundEvents { rows, stored, is_active: self.is_active, now_us: now[0].get(0) })
     }
-    let ids = text_array(rows.iter().filter_map(|found| found.id.as_ref()));
-    let related = format!("q.outbox_id = any ({ids}) or q.outbox_id is null and q.message_id = any ({ids})");
-    stored.extend(stored_events(admin, slot, &related, u32::MAX).await?);
-    stored.sort_by_key(|row| row.event.position);
-    stored.dedup_by_key(|row| row.event.position);
-    let now = admin.query(what, Operation::Operate, &format!("select {}", unix_us("now()")), &[]).await?;
-    Ok(FoundEvents { rows, stored, is_active, now_us: now[0].get(0) })
 }
 
 /// An SQL expression that is true if a mark or a receipt shows that the row `o` was sent, and false if the row has neither

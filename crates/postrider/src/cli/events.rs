@@ -1,10 +1,10 @@
-//! Arguments of `postrider find` and `postrider erase`, and the filter that `find` shares with `replay`.
+//! Arguments of `postrider find`, `verify` and `erase`, and the filter that the first two share with `replay`.
 
 use clap::{ArgGroup, Args};
 use postrider_relay::AggregateKey;
 
 use super::time::{Time, seconds, time};
-use super::{Output, non_empty};
+use super::{Output, amqp_name, non_empty};
 use crate::config::ConfigError;
 
 #[derive(Debug, Args)]
@@ -15,6 +15,31 @@ pub(crate) struct Find {
     /// Also print the payloads
     #[arg(long)]
     pub(crate) payload: bool,
+    #[command(flatten)]
+    pub(crate) output: Output,
+    // Must be last: clap applies its help heading to all later arguments.
+    #[command(flatten)]
+    pub(crate) filter: EventFilter,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("until", |until| until.help("Select events before this time (default: five minutes ago)")))]
+pub(crate) struct Verify {
+    /// The consumer's name in the inbox
+    #[arg(long, value_name = "NAME", value_parser = non_empty())]
+    pub(crate) consumer: String,
+    /// Expect only the events whose routing key matches this pattern, such as 'order.*' (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) bind: Vec<String>,
+    /// The consumer's queue, to show its length and to replay only to it
+    #[arg(long, value_name = "NAME", value_parser = amqp_name)]
+    pub(crate) queue: Option<String>,
+    /// The consumer's database (default: `POSTRIDER_INBOX_URL`, or else that of the outbox)
+    #[arg(long, value_name = "URL", value_parser = non_empty())]
+    pub(crate) inbox_url: Option<String>,
+    /// The maximum number of missing events to print; the latest are chosen
+    #[arg(long, value_name = "EVENTS", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) limit: u32,
     #[command(flatten)]
     pub(crate) output: Output,
     // Must be last: clap applies its help heading to all later arguments.

@@ -3,13 +3,20 @@
 use clap::Command;
 
 /// The examples of each top-level command, without the program's name.
-const EXAMPLES: [(&str, &[&str]); 17] = [
+const EXAMPLES: [(&str, &[&str]); 18] = [
     ("run", &["run --config postrider.toml"]),
     ("init", &["init --roles", "init --source polling --dry-run"]),
     ("doctor", &["doctor", "doctor --fix"]),
     ("preview", &["preview --limit 1 --payload"]),
     ("status", &["status --watch"]),
     ("find", &["find --aggregate order/42", "find --type placed --since 2h --json"]),
+    (
+        "verify",
+        &[
+            "verify --consumer billing --since 1d --inbox-url postgres://ops@db2/billing",
+            "verify --consumer billing --queue billing --bind 'order.*' --since 1d",
+        ],
+    ),
     ("tail", &["tail --aggregate order/42"]),
     (
         "quarantine",

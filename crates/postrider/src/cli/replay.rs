@@ -4,7 +4,7 @@ use clap::Args;
 use postrider_postgres::internal::ReplayTo;
 
 use super::events::EventFilter;
-use super::{Output, WaitArgs};
+use super::{Output, WaitArgs, amqp_name};
 
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
@@ -36,13 +36,5 @@ impl Replay {
             (None, Some(exchange)) => ReplayTo::Exchange(exchange),
             (None, None) => ReplayTo::OwnRoute,
         }
-    }
-}
-
-fn amqp_name(text: &str) -> Result<String, &'static str> {
-    if (1..=255).contains(&text.len()) {
-        Ok(text.to_owned())
-    } else {
-        Err("expected a name of 1 to 255 bytes")
     }
 }

@@ -1,8 +1,8 @@
 //! `postrider find`: says where events are, and what to do next.
 
 mod advice;
-mod events;
-mod queues;
+pub(super) mod events;
+pub(super) mod queues;
 
 use std::process::ExitCode;
 
@@ -24,7 +24,7 @@ use postrider_postgres::internal::{Outstanding, operator};
 /// Where an event is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+pub(super) enum State {
     Delivered,
     Pending,
     Waiting,
@@ -40,17 +40,17 @@ enum State {
 /// One element of the `--json` output.
 #[derive(Default, Serialize)]
 #[expect(clippy::struct_field_names, reason = "the fields are JSON keys")]
-struct Event {
+pub(super) struct Event {
     /// Null if ids are derived from positions and the relay has not stored the event.
-    message_id: Option<String>,
-    state: State,
+    pub(super) message_id: Option<String>,
+    pub(super) state: State,
     /// The id of the outbox row.
-    id: Option<String>,
+    pub(super) id: Option<String>,
     aggregate_type: Option<String>,
     aggregate_id: Option<String>,
     event_type: Option<String>,
     /// The due time, if that has passed. Otherwise the event's time, or its commit time if only the quarantine has it.
-    time: Option<String>,
+    pub(super) time: Option<String>,
     due_at: Option<String>,
     /// Null unless the quarantine table has the event.
     position: Option<String>,
@@ -59,18 +59,18 @@ struct Event {
     /// Whether this is the undelivered copy of a replay.
     replay: bool,
     /// Whether the outbox still has the row, so that the event can be replayed.
-    in_outbox: bool,
+    pub(super) in_outbox: bool,
     /// One for each message of the event.
-    routes: Vec<Route>,
+    pub(super) routes: Vec<Route>,
     /// The queues of all routes, or null if they are unknown.
     queues: Option<Vec<String>>,
     detail: String,
-    next_step: Option<String>,
+    pub(super) next_step: Option<String>,
     /// Only with `--payload`.
     #[serde(flatten)]
     payload: Option<Payload>,
     #[serde(skip)]
-    stored_at: Option<Position>,
+    pub(super) stored_at: Option<Position>,
     /// The route that the configuration gives now, if it differs from the stored one.
     #[serde(skip)]
     new_route: Option<String>,
@@ -150,16 +150,20 @@ pub(crate) async fn find(config: &Config, args: &Find) -> anyhow::Result<ExitCod
 }
 
 /// Asks the relay at `http.listen`, if there is one, which events it has not completed.
-async fn outstanding_events(config: &Config) -> Option<Outstanding> {
+pub(super) async fn outstanding_events(config: &Config) -> Option<Outstanding> {
     let answer = local_relay_status(config).await.ok()?.unacknowledged?;
     Some(Outstanding { origin: answer.origin, read: answer.read.parse().ok()?, ids: answer.ids })
 }
 
 const HEADER: [&str; 7] = ["time", "id", "aggregate", "type", "state", "routing key", "queues"];
 
+pub(super) fn table(events: &[Event]) -> String {
+    Table::new(&HEADER).render(&events.iter().map(cells).collect::<Vec<_>>())
+}
+
 /// Formats a table of the events, followed by each distinct explanation.
 fn page(events: &[Event]) -> String {
-    let mut page = Table::new(&HEADER).render(&events.iter().map(cells).collect::<Vec<_>>());
+    let mut page = table(events);
     let mut groups: Vec<(&Event, u64)> = Vec::new();
     for event in events {
         let is_alike = |other: &Event| {

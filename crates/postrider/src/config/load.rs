@@ -41,6 +41,8 @@ pub(crate) struct Loaded {
     pub(crate) values: Values,
     /// The `[[route]]` sections as written in the file.
     pub(crate) routes: Vec<route::RouteSection>,
+    /// The value of `POSTRIDER_INBOX_URL`, which is an argument of `verify` and not a setting.
+    pub(crate) inbox_url: Option<SecretUrl>,
     /// Warnings to log after the logger has been set up.
     pub(crate) warnings: Vec<String>,
 }
@@ -51,11 +53,12 @@ impl Sources {
         let mut values = defaults();
         let (mut warnings, mut routes) = (Vec::new(), Vec::new());
         let variables = prefixed(self.variables)?;
-        let named = variables
-            .get(&format!("{PREFIX}CONFIG"))
-            .map(|name| variables::clean(name, None))
-            .filter(|name| !name.is_empty())
-            .map(PathBuf::from);
+        let variable = |name: &str| {
+            let text = variables.get(&format!("{PREFIX}{name}"))?;
+            Some(variables::clean(text, None)).filter(|text| !text.is_empty())
+        };
+        let (named, inbox_url) =
+            (variable("CONFIG").map(PathBuf::from), variable("INBOX_URL").map(SecretUrl::new));
         if let Some(path) = self.file.or(named) {
             routes = read_file(&path, &mut values)?;
         }
@@ -72,7 +75,7 @@ impl Sources {
         check::check(&config, &values).map_err(|error| ConfigError(error.to_string()))?;
         config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
         mask(&mut values);
-        Ok(Loaded { config, values, routes, warnings })
+        Ok(Loaded { config, values, routes, inbox_url, warnings })
     }
 }
 
@@ -117,7 +120,7 @@ fn read_variables(
 ) -> Result<(), ConfigError> {
     for (variable, text) in variables {
         let name = variable[PREFIX.len()..].to_ascii_lowercase();
-        if name == "config" {
+        if name == "config" || name == "inbox_url" {
             continue;
         }
         let ignored = |why| format!("the variable {variable} {why} and is ignored");

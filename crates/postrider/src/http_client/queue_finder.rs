@@ -194,7 +194,7 @@ fn matches_headers(arguments: &Value, headers: &Headers) -> bool {
 }
 
 /// Whether a binding of a topic exchange matches a key. `*` stands for one word and `#` for any number.
-fn matches_topic(pattern: &str, key: &str) -> bool {
+pub(crate) fn matches_topic(pattern: &str, key: &str) -> bool {
     let words: Vec<_> = key.split('.').filter(|_| !key.is_empty()).collect();
     // The numbers of words that the pattern so far can have consumed.
     let mut consumed = BTreeSet::from([0]);

@@ -2,6 +2,7 @@
 //!
 //! All existing objects are checked before any is created, so a conflict leaves the broker unchanged.
 
+pub(crate) mod length;
 mod plan;
 
 use lapin::ExchangeKind;
@@ -170,13 +171,19 @@ impl Client<'_> {
 
     /// Returns whether the queue may hold messages. Its length omits those that a consumer has not acknowledged.
     async fn is_in_use(&self, queue: &str) -> Result<bool, Outage> {
+        let status = self.status(queue).await?;
+        Ok(status.message_count() > 0 || status.consumer_count() > 0)
+    }
+
+    /// The queue must exist.
+    async fn status(&self, queue: &str) -> Result<lapin::Queue, Outage> {
         let request = async {
             let channel = self.broker.connection.create_channel().await?;
             let passive = QueueDeclareOptions { passive: true, ..Default::default() };
             let status =
                 queue_status(|| channel.queue_declare(queue.into(), passive, FieldTable::default())).await?;
             channel.close(200, ShortString::default()).await?;
-            Ok::<_, lapin::Error>(status.message_count() > 0 || status.consumer_count() > 0)
+            Ok::<_, lapin::Error>(status)
         };
         let limit = self.settings.confirm_timeout;
         timeout(limit, request)

@@ -47,6 +47,7 @@ pub(crate) async fn check(root: &Path, binary: &Path) -> Result<()> {
     let story = async {
         shop.trade().await?;
         shop.check_results().await?;
+        shop.verify().await?;
         shop.check_probes_without_database().await
     };
     if let Err(error) = story.await {
@@ -133,6 +134,19 @@ impl Shop<'_> {
             let events = text(sql, unlinked).await?;
             ensure!(events.is_empty(), "trace these events to their checkout: {events}");
         }
+        Ok(())
+    }
+
+    /// Each order has a timer, but only three of them have fired.
+    async fn verify(&self) -> Result<()> {
+        let printed =
+            self.fixture.shell.run(self.fixture.manual.commands("Check that nothing is missing")?).await?;
+        println!("`postrider verify` compares each outbox with the inboxes of its consumers:\n\n{printed}");
+        let counts = |name: &str| -> Vec<_> {
+            printed.lines().filter_map(|line| line.strip_prefix(name)?.split_whitespace().next()).collect()
+        };
+        ensure!(counts("handled") == ["17", "3", "5"], "count the events that the services have handled");
+        ensure!(["waiting", "missing", "unknown"].map(counts) == [["0"; 3]; 3], "find no other events");
         Ok(())
     }
 

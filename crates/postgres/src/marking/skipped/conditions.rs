@@ -11,11 +11,14 @@ use crate::marking::history::History;
 use crate::outbox_table::Outbox;
 use crate::preflight::coverage::full_xid;
 use crate::sql::quote::literal;
+use crate::sql::target::RelayTarget;
 
 /// The ranges that a condition considers.
 #[derive(Clone, Copy)]
 enum Ranges {
     All,
+    /// Those that have no beginning, because they hold the rows that were there before the relay.
+    Initial,
     GivenUp,
     Undecided,
 }
@@ -43,6 +46,32 @@ pub(in crate::marking) async fn undecided_rows(
 /// An SQL condition that holds if the relay may have skipped the row `o`.
 pub(crate) fn may_be_skipped(slot: &str, outbox: &Outbox) -> String {
     may_be_in(Ranges::All, slot, outbox)
+}
+
+/// An SQL condition that holds if the row `o` may have existed before the relay began to read its table, and no backfill
+/// has sent it.
+///
+/// No range lists the rows that a backfill has left out because they were marked already. A relay that marks rows updates
+/// each one that it sends, so the others are still older than the schema.
+pub(crate) fn may_be_older(target: &RelayTarget, outbox: &Outbox) -> String {
+    let is_in_range = may_be_in(Ranges::Initial, target.slot(), outbox);
+    if target.marking().is_none() {
+        return is_in_range;
+    }
+    format!(
+        "({is_in_range} or {} < (select created from postrider.table_history('postrider.relay'::regclass)))",
+        full_xid("o.xmin")
+    )
+}
+
+/// An SQL condition that holds if the row `o` was last written after every skipped range had ended.
+pub(crate) fn is_after_skipped_ranges(slot: &str) -> String {
+    format!(
+        "({} >= (select max(span.to) from postrider.relay relay, lateral ({}) span where relay.slot = {})) is not false",
+        full_xid("o.xmin"),
+        ranges_of("relay"),
+        literal(slot)
+    )
 }
 
 /// An SQL condition that holds if the row `o` may owe its mark to a range that an operator has given up.
@@ -88,6 +117,7 @@ impl Ranges {
             format!("coalesce(not {range}.given_up, {has_all_older_rows} and {has_no_decision})");
         match self {
             Self::All => "true".to_owned(),
+            Self::Initial => format!("({range}.from = 0 or {range}.to = 0)"),
             Self::GivenUp => format!("not {is_undecided}"),
             Self::Undecided => is_undecided,
         }
@@ -98,6 +128,7 @@ impl Ranges {
         let time = event_time(outbox);
         match self {
             Self::All | Self::GivenUp => time,
+            Self::Initial => outbox.written_time(),
             // A time without a zone may be a local time, which is up to 14 hours ahead of UTC.
             Self::Undecided => format!(
                 "({time} - case when {range}.given_up is not null and pg_typeof({column}) = 'timestamp'::regtype
@@ -110,7 +141,7 @@ impl Ranges {
     /// An SQL condition that replaces that comparison if either time is unknown.
     fn matches_without_time(self, range: &str, slot: &str, outbox: &Outbox) -> String {
         match self {
-            Self::All => may_have_changed(slot, outbox),
+            Self::All | Self::Initial => may_have_changed(slot, outbox),
             Self::GivenUp => "true".to_owned(),
             Self::Undecided => format!("{range}.given_up is not null"),
         }

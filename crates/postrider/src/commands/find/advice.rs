@@ -8,8 +8,7 @@ use crate::output::suggest::{self, Events};
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
 const ASK_STATUS: &str = "if this lasts, postrider status shows what holds the relay back";
-const ASK_CONSUMER: &str = "if it has had no effect, look for its id with postrider inbox list --all-states on the \
-    consumer's database, and with postrider parked list";
+const ASK_CONSUMER: &str = "postrider verify shows whether a consumer has handled it";
 
 /// `is_active` says whether a relay is running, and `failing` is what that relay reports.
 pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {

@@ -15,28 +15,28 @@ use crate::commands::selection::RowMapper;
 use crate::config::{Config, build};
 
 /// Maps each outbox row as it arrives, so that its payload need not be kept.
-pub(super) struct RowReader {
+pub(in crate::commands) struct RowReader {
     mapper: RowMapper,
     unfiltered: RowMapper,
     with_payload: bool,
 }
 
 /// What the current configuration makes of an outbox row.
-pub(super) struct MappedRow {
+pub(in crate::commands) struct MappedRow {
     event: Event,
     aggregate: Option<AggregateKey>,
     due_us: Option<i64>,
-    is_filtered: bool,
+    pub(in crate::commands) is_filtered: bool,
 }
 
 impl RowReader {
-    pub(super) fn new(config: &Config, with_payload: bool) -> Self {
+    pub(in crate::commands) fn new(config: &Config, with_payload: bool) -> Self {
         let settings = build::mapping(config);
         let unfiltered = RowMapper::new(MappingSettings { only: Vec::new(), ..settings.clone() });
         Self { mapper: RowMapper::new(settings), unfiltered, with_payload }
     }
 
-    pub(super) fn read(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<MappedRow> {
+    pub(in crate::commands) fn read(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<MappedRow> {
         let committed_us = row.time_us.unwrap_or(now_us).min(now_us);
         let (mut change, mut due_us) = self.mapper.map(row, Position::default(), committed_us)?;
         let is_filtered = matches!(change, Change::Ignored(_));
@@ -50,7 +50,7 @@ impl RowReader {
 
 /// Returns the events in sending order, after those that only the quarantine table still has. `mapped` has one element
 /// for each of the outbox rows.
-pub(super) async fn collect(
+pub(in crate::commands) async fn collect(
     admin: &Admin,
     config: &Config,
     found: &FoundEvents,
@@ -222,21 +222,22 @@ fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, co
         RowProof::Passed | RowProof::Marked => {
             event.reason = None;
             let mut detail = if row.proof == RowProof::Marked {
-                "its row is recorded as published, so RabbitMQ has confirmed it"
+                "its row is recorded as published"
             } else if has_filter {
-                "it was sent, unless an update of the last few seconds has made it match outbox.only"
+                "the relay has moved past it and recorded no failure, but has not sent it if an update of the last few \
+                 seconds has made it match outbox.only"
             } else {
-                "RabbitMQ has confirmed it"
+                "the relay has moved past it and recorded no failure"
             }
             .to_owned();
             if config.quarantine.unrouted == Unrouted::Accept {
-                detail += ", and has dropped it if no queue was bound (quarantine.unrouted)";
+                detail += "; RabbitMQ has dropped it if no queue was bound (quarantine.unrouted)";
             }
             let age_us = row.time_us.map(|time_us| u128::try_from(now_us - time_us).unwrap_or(0));
             let is_old = config.quarantine.retention.zip(age_us).is_some_and(|(kept, age_us)| age_us > kept.as_micros());
             if is_old && row.id.is_none()
             {
-                detail += ", unless it was discarded more than quarantine.retention_days ago";
+                detail += "; it may also have been discarded more than quarantine.retention_days ago";
             }
             (State::Delivered, detail, None)
         }

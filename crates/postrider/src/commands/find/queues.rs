@@ -14,9 +14,9 @@ use crate::output::notice;
 
 /// The destination of one message.
 #[derive(Serialize)]
-pub(super) struct Route {
+pub(in crate::commands) struct Route {
     pub(super) exchange: String,
-    pub(super) routing_key: String,
+    pub(in crate::commands) routing_key: String,
     /// The queues whose bindings match now. Null without the management API.
     pub(super) queues: Option<Vec<BoundQueue>>,
     /// `None` if only the quarantine table has the message.
@@ -50,7 +50,7 @@ impl Route {
 }
 
 /// Fills in the queues. If that is not possible, it says why and leaves them unknown.
-pub(super) async fn look_up(config: &Config, events: &mut [Event]) {
+pub(in crate::commands) async fn look_up(config: &Config, events: &mut [Event]) {
     if events.iter().all(|event| event.routes.is_empty()) {
         return;
     }

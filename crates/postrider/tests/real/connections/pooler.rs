@@ -5,7 +5,7 @@ mod extended {
     use testenv::postgres::{SUPERUSER, SUPERUSER_PASSWORD};
     use testenv::{Pooler, Scope, Sql};
 
-    use crate::support::{RelayProcess, TestEnv, expect};
+    use crate::support::{RelayProcess, TestEnv, command, expect};
 
     /// Starts a pool with one server session, and returns the administrator's URL for it.
     async fn single_session(env: &TestEnv) -> Result<(Pooler, String)> {
@@ -61,6 +61,11 @@ mod extended {
             expect_clean_session(&url).await?;
         }
         expect(&env.admin, "find --since 1h", 0).await?;
+        expect(&env.admin, "init --inbox", 0).await?;
+        env.execute("select postrider.inbox_claim('billing', '1')").await?;
+        let verify = format!("verify --consumer billing --since 1h --until now --inbox-url {url}");
+        let report = command(&env.admin, &verify).await?;
+        ensure!(report.stdout.starts_with("handled         1\n"), "{report}");
         expect_clean_session(&url).await
     }
 

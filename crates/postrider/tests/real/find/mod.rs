@@ -9,6 +9,7 @@ mod resend;
 mod selections;
 mod states;
 mod unread;
+mod verify;
 mod versions;
 
 use anyhow::{Context as _, Result};

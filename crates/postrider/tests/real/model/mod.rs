@@ -32,6 +32,7 @@ mod extended {
 
     async fn run_recorded(in_ci: bool) -> Result<()> {
         let mut runner = runner().await?;
+        runner.verifies = !in_ci;
         let mut names = std::fs::read_dir(SEQUENCES)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<Result<Vec<_>>>()?;

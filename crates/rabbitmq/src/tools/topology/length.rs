@@ -1,0 +1,57 @@
+//! Counts the messages in a consumer's queues, for `postrider verify`.
+
+use super::plan::parking_queue;
+use super::{Client, NO_LIMIT, Topology, TopologyError, TopologyObject};
+use crate::settings::Settings;
+use crate::tools::connection::LapinConnection;
+
+/// The ready messages of a queue or of all its partitions. Those that a consumer has not acknowledged yet do not count.
+#[derive(Clone, Debug, Default)]
+pub struct QueueLength {
+    /// The messages in the queue.
+    pub messages: u64,
+    /// The messages in its parking queue.
+    pub parked: u64,
+    /// The exchange that chooses a partition, if the queue has partitions.
+    pub hash_exchange: Option<String>,
+}
+
+/// Returns `None` if there is neither such a queue nor a partition of it. It changes nothing and reads no message.
+pub async fn queue_length(settings: &Settings, queue: &str) -> Result<Option<QueueLength>, TopologyError> {
+    let broker = Box::pin(LapinConnection::connect_any(settings)).await?;
+    let client = Client { broker, settings, delivery_limit: NO_LIMIT };
+    let topology = Topology { queue: queue.to_owned(), patterns: Vec::new(), partitions: None };
+    let result = client.total_length(&topology).await;
+    client.broker.close(settings.confirm_timeout).await;
+    result
+}
+
+impl Client<'_> {
+    async fn total_length(&self, topology: &Topology) -> Result<Option<QueueLength>, TopologyError> {
+        let mut total = QueueLength::default();
+        if self.add_length(&topology.queue, &mut total).await? {
+            return Ok(Some(total));
+        }
+        let mut partitions = 0;
+        while self.add_length(&topology.partition(partitions), &mut total).await? {
+            partitions += 1;
+        }
+        Ok((partitions > 0).then(|| QueueLength { hash_exchange: Some(topology.hash_exchange()), ..total }))
+    }
+
+    /// Returns false if the queue does not exist.
+    async fn add_length(&self, queue: &str, total: &mut QueueLength) -> Result<bool, TopologyError> {
+        let Some(messages) = self.length(queue).await? else { return Ok(false) };
+        total.messages += messages;
+        total.parked += self.length(&parking_queue(queue)).await?.unwrap_or(0);
+        Ok(true)
+    }
+
+    async fn length(&self, queue: &str) -> Result<Option<u64>, TopologyError> {
+        let object = TopologyObject::Queue { name: queue.to_owned(), parking: None };
+        if object.name_problem().is_some() || !self.exists(&object).await? {
+            return Ok(None);
+        }
+        Ok(Some(self.status(queue).await?.message_count().into()))
+    }
+}
