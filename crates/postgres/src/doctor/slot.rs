@@ -177,7 +177,13 @@ pub(super) async fn decoding_finding(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Option<Finding> {
-    if inspection.check(target).is_err() || inspection.slot_holder().is_some() {
+    inspection.check(target).ok()?;
+    if let Err(Error::Stop(problem)) = source::require_no_repair(admin, target).await {
+        return Some(Finding::nonfatal(*problem));
+    }
+    if inspection.slot_holder().is_some()
+        || source::unsendable_lock(admin, target.slot()).await.ok()?.is_some()
+    {
         return None;
     }
     if let Err(problem) = source::check_decodable(admin, target, inspection).await {

@@ -77,7 +77,10 @@ pub async fn repair(
         return Err(Error::Standby { pid: Some(pid) });
     }
     if recovery.slot == SlotRepair::Keep {
-        let decoding = Box::pin(source::record_skipped_events(admin, target, &inspection, None));
+        let decoding = Box::pin(async {
+            let proof = source::prove_slot(admin, target, &inspection, None).await?;
+            source::record_skipped_events(admin, target, &inspection, &proof).await
+        });
         tokio::time::timeout(options.wait.saturating_add(DECODING_GRACE), decoding).await.map_err(|_| {
             let why = "the server needs open transactions to end before it has a snapshot; end them, or raise --wait";
             FatalProblem::new(Reason::OpenTransactions, "the slot does not decode yet", why).fix(RECOVER)

@@ -65,7 +65,9 @@ pub async fn switch_to_polling(
     } else {
         inspection.check(target).and_then(|()| inspection.check_no_gap(target))?;
         // A slot that skips its pending events would look as if it had none.
-        if Box::pin(source::record_skipped_events(admin, target, inspection, None)).await?.is_some() {
+        source::require_no_repair(admin, target).await?;
+        let proof = Box::pin(source::prove_slot(admin, target, inspection, None)).await?;
+        if Box::pin(source::record_skipped_events(admin, target, inspection, &proof)).await?.is_some() {
             preflight::inspect(admin, target).await?.check_no_gap(target)?;
         }
         None

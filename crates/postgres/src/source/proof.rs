@@ -15,7 +15,7 @@ use std::time::Duration;
 use postrider_relay::Lsn;
 use tokio::time::{sleep, timeout};
 
-use super::failover::timeline_history;
+use super::failover::{is_recovery_locked, timeline_history};
 use super::peek::{Peek, Snapshot, Until, build_snapshot, peek};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate;
@@ -27,6 +27,7 @@ use crate::preflight::require_direct_connection;
 use crate::sql::target::RelayTarget;
 
 const CHECK: &str = "check where the slot starts decoding";
+const CHECK_COPY: &str = "check a copy of the slot, which needs a free replication slot";
 const WAIT: &str = "wait until the slot decodes new transactions, which needs a free replication slot";
 /// The limit of a peek while nothing suggests that the slot skips events. A healthy slot needs a few milliseconds.
 const BRIEF: Duration = Duration::from_secs(3);
@@ -41,6 +42,7 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
 /// The slot is in use, or no walsender is free. The stream could not start either.
 const BUSY: [&str; 2] = ["55006", "53300"];
+const NO_FREE_SLOT: &str = "53400";
 
 /// Whether a slot sends every transaction that has not been delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,8 +96,9 @@ pub async fn prove_slot(
         return Ok(unproven("another session is reading it"));
     }
 
-    // The stored position belongs to this slot only if the slot has passed the other checks.
-    let stored = inspection.stored_delivered_lsn().filter(|_| inspection.check(target).is_ok());
+    // The record belongs to this slot only if the slot has passed the other checks.
+    let record = inspection.record.as_ref().filter(|_| inspection.check(target).is_ok());
+    let stored = record.and(inspection.stored_delivered_lsn());
     let delivered = known_delivered.max(stored).max(inspection.slot_position()).unwrap_or_default();
     let is_suspect = |snapshot| is_promoted || snapshot == Snapshot::Incomplete;
     let limit = |snapshot| if is_suspect(snapshot) { PATIENT } else { BRIEF };
@@ -105,7 +108,9 @@ pub async fn prove_slot(
         peeked = peek(admin, target, inspection, Until::Record(delivered), limit(peeked.snapshot)).await;
     }
 
-    if peeked.snapshot == Snapshot::Consistent {
+    // A new slot still starts where its creation did, and that has waited for the transactions that a late snapshot misses.
+    let is_new = !is_promoted && record.is_some_and(|record| restart_lsn(inspection) < Some(record.slot_lsn));
+    if peeked.snapshot == Snapshot::Consistent || (peeked.snapshot == Snapshot::LoadedLate && is_new) {
         return Ok(SlotProof::Proven);
     }
     if peeked.snapshot == Snapshot::LoadedLate || peeked.ends_incomplete() {
@@ -113,21 +118,21 @@ pub async fn prove_slot(
     }
     let is_busy = peeked.sqlstate().is_some_and(|code| BUSY.contains(&code));
     let must_repeat = is_busy || (is_suspect(peeked.snapshot) && has_transient_error(&peeked));
+    let what = if peeked.sqlstate() == Some(NO_FREE_SLOT) { CHECK_COPY } else { CHECK };
     match peeked.error {
-        Some(error) if must_repeat => Err(sqlstate::replication(CHECK, &error, &admin.0.server)),
+        Some(error) if must_repeat => Err(sqlstate::replication(what, &error, &admin.0.server)),
         Some(error) => Ok(SlotProof::Unproven(format!("its snapshot could not be checked: {error}"))),
         None => Ok(unproven("the server has sent no notice about its snapshot")),
     }
 }
 
-/// Runs [`prove_slot`], and records the gap that its result calls for. Returns the description of that gap, if there is one.
+/// Records the gap that `proof` calls for. Returns the description of that gap, if there is one.
 pub async fn record_skipped_events(
     admin: &Admin,
     target: &RelayTarget,
     inspection: &Inspection,
-    known_delivered: Option<Lsn>,
+    proof: &SlotProof,
 ) -> Result<Option<FatalProblem>, Error> {
-    let proof = prove_slot(admin, target, inspection, known_delivered).await?;
     let Some(problem) = proof.gap(target, inspection) else { return Ok(None) };
     // A gap that ended earlier would not include everything that the slot skips.
     tokio::select! {
@@ -136,9 +141,21 @@ pub async fn record_skipped_events(
         }
         never = warn_while_waiting(&problem.what) => match never {},
     }
-    let start = restart_lsn(inspection).filter(|_| proof == SlotProof::SkipsEvents);
+    let start = restart_lsn(inspection).filter(|_| *proof == SlotProof::SkipsEvents);
     start.map_or(SlotGap::Unproven, SlotGap::MissingSnapshot).record(admin, target.slot()).await?;
     Ok(Some(problem))
+}
+
+/// Fails while another process repairs the slot. It may have found a gap that it has not recorded yet, and holds the slot
+/// meanwhile as a reading relay would.
+pub async fn require_no_repair(admin: &Admin, target: &RelayTarget) -> Result<(), Error> {
+    if !is_recovery_locked(admin, target.slot()).await? {
+        return Ok(());
+    }
+    let what = format!("another process is checking or repairing the slot {}", target.slot());
+    let why = "nothing is delivered until it has finished, for which it may need open transactions to end (see its log, \
+        pg_stat_activity and pg_prepared_xacts)";
+    Err(FatalProblem::new(Reason::OpenTransactions, what, why).into())
 }
 
 /// Whether the history has a timeline between the one that a relay last read and the current one.

@@ -106,6 +106,7 @@ async fn report_no_gap(
     has_resumed: bool,
 ) -> anyhow::Result<ExitCode> {
     tables::check_all_are_read(inspection, target).map_err(Error::from)?;
+    source::require_no_repair(admin, target).await?;
     Box::pin(source::check_decodable(admin, target, inspection)).await.map_err(Error::from)?;
     if let Some(SlotProof::Unproven(why)) = proof {
         notice(&format!("nothing proves that the slot decodes every event, because {why}"));

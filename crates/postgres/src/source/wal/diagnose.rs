@@ -41,7 +41,8 @@ pub async fn check_decodable(
     target: &RelayTarget,
     inspection: &Inspection,
 ) -> Result<(), FatalProblem> {
-    if inspection.slot.is_none() || inspection.slot_holder().is_some() {
+    let is_unused = inspection.slot.is_some() && inspection.slot_holder().is_none();
+    if !is_unused || !matches!(unsendable::unsendable_lock(admin, target.slot()).await, Ok(None)) {
         return Ok(());
     }
     let peeked = peek(admin, target, inspection, Until::Changes(CHECKED_CHANGES), CHECK_TIMEOUT).await;

@@ -186,10 +186,10 @@ findings! {
     "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged."
     "`alter system set`, `alter table … set logged`"
 44 OpenTransaction "open_transaction" "warning" [FindingCode::OpenTransaction | FindingCode::Stop(Reason::OpenTransactions)]
-    "A writing transaction has been open for over a minute, which retains WAL."
+    "A writing transaction has been open for over a minute, which retains WAL. Or a repair of the slot is under way, and may wait for one."
     "Identify the session, then `select pg_terminate_backend`"
 45 PreparedTransaction "prepared_transaction" "warning" [FindingCode::PreparedTransaction]
-    "The same applies to a prepared transaction."
+    "A prepared transaction has been pending for over a minute, which retains WAL."
     "`commit prepared` or `rollback prepared`"
 46 HiddenTransactions "hidden_transactions" "note" [FindingCode::HiddenTransactions]
     "The role cannot see the age of other roles' transactions."

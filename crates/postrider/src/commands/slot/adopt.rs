@@ -43,11 +43,17 @@ pub(super) async fn adopt(
         _ => return Err(seen.into_error().into()),
     };
     let continuity = source::assess_slot(admin, target, &seen.inspection).await?;
-    let gap = continuity == Continuity::Gap;
+    let proof = match continuity {
+        Continuity::Gap => None,
+        _ => Some(Box::pin(source::prove_slot(admin, target, &seen.inspection, None)).await?),
+    };
+    let gap = proof.as_ref().is_none_or(|proof| proof.gap(target, &seen.inspection).is_some());
     let effect = if gap {
         "the slot may skip events, so adopting it records a gap, which `postrider recover` repairs from the outbox"
-    } else {
+    } else if proof == Some(source::SlotProof::Proven) {
         "the slot skips no row that is in the outbox, so adopting it records no gap"
+    } else {
+        "the slot's position is right, so adopting it records no gap; its snapshot could not be checked"
     };
     if yes {
         match driver.run(admin, target, None).await? {

@@ -56,6 +56,8 @@ struct DriverState {
     has_checked_configuration: bool,
     /// Why the latest check of the slot had no result.
     unproven: Option<String>,
+    /// A slot that was seen to skip events, until its gap is recorded. A later check without a result does not clear it.
+    skipping: Option<SlotStart>,
 }
 
 /// Where decoding of a slot starts. This distinguishes the slot from a replacement with the same name.
@@ -309,9 +311,15 @@ impl Driver {
             }
             proof => proof?,
         };
+        let (start, mut state) = (SlotStart::of(inspection), self.state.lock());
+        let has_skipped = start.is_some() && state.skipping == start;
+        if proof == SlotProof::SkipsEvents || (has_skipped && proof != SlotProof::Proven) {
+            state.skipping = start;
+            return Ok(Some(SlotProof::SkipsEvents));
+        }
         if let SlotProof::Unproven(why) = &proof
             && self.policy != Policy::Recover
-            && self.state.lock().unproven.replace(why.clone()).as_ref() != Some(why)
+            && state.unproven.replace(why.clone()).as_ref() != Some(why)
         {
             warn!("continuing without proof that the slot decodes every event, because {why}");
         }
@@ -360,7 +368,10 @@ impl Database for Run<'_> {
                 self.has_lock = true;
             }
             Step::RecordGap => setup::record_moved_slot(admin, slot).await?,
-            Step::RecordSkippedEvents => drop(self.record_skipped_events(seen, None).await?),
+            Step::RecordSkippedEvents => {
+                self.record_skipped_events(seen, seen.proof.as_ref().expect("the step follows a check"))
+                    .await?;
+            }
             Step::Adopt => self.adopt(seen).await?,
             Step::Measure => return self.measure(seen).await,
             Step::DropSlot => {
@@ -385,9 +396,10 @@ impl Database for Run<'_> {
 
 impl Run<'_> {
     /// Returns whether a gap was recorded.
-    async fn record_skipped_events(&self, seen: &Seen, delivered: Option<Lsn>) -> Result<bool, Error> {
-        let recording = source::record_skipped_events(self.admin, self.target, &seen.inspection, delivered);
-        let gap = Box::pin(recording).await?;
+    async fn record_skipped_events(&self, seen: &Seen, proof: &SlotProof) -> Result<bool, Error> {
+        let gap =
+            Box::pin(source::record_skipped_events(self.admin, self.target, &seen.inspection, proof)).await?;
+        self.driver.state.lock().skipping = None;
         if let Some(gap) = &gap {
             warn!(timeline = seen.inspection.timeline, "{}: recorded a gap", gap.what);
         }
@@ -401,7 +413,8 @@ impl Run<'_> {
             None => source::assess_slot(self.admin, self.target, inspection).await?,
         };
         let delivered = if let Continuity::Proven(delivered) = continuity { Some(delivered) } else { None };
-        let may_skip = self.record_skipped_events(seen, delivered).await?;
+        let proof = Box::pin(source::prove_slot(self.admin, self.target, inspection, delivered)).await?;
+        let may_skip = self.record_skipped_events(seen, &proof).await?;
         if !source::adopt_slot(self.admin, self.target, inspection, continuity).await? {
             let slot = self.target.slot();
             return Err(Error::Outage(format!("adopt the slot {slot}: it changed meanwhile")));

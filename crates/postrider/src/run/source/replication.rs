@@ -131,9 +131,13 @@ impl Replication {
     /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal. Whether a
     /// problem with the slot is fatal is for the recovery loop to decide.
     fn fail(&mut self, mut error: Error) -> SourceEvent {
-        let position = self.memory.delivered_lsn();
-        if error.is_decoding_failure() && self.memory.decoding_failures.count(position, Instant::now()) {
-            error = undecodable_slot(&self.settings.target, &error.to_string()).into();
+        if error.is_decoding_failure() {
+            let (position, now) = (self.memory.delivered_lsn(), Instant::now());
+            // The server may fail only while it streams large transactions.
+            self.memory.protocol.fall_back(now, Vec::new());
+            if self.memory.decoding_failures.count(position, now) {
+                error = undecodable_slot(&self.settings.target, &error.to_string()).into();
+            }
         }
         match error {
             Error::Stop(problem) => match (problem.reason, self.state.opened_slot()) {

@@ -170,6 +170,10 @@ async fn deleted_snapshots_cause_one_gap_without_a_promotion() -> Result<()> {
     let url = format!("amqp://127.0.0.1:{}", no_broker.number());
     let mut relay = cluster.program().set("rabbitmq.url", url).run()?;
     relay.wait_log("pg_prepared_xacts", LIMIT).await?;
+    // The waiting relay holds the slot as a reading one would, and has not recorded the gap yet.
+    cluster.expect_finding("PR-044", "checking or repairing the slot").await?;
+    let refused = cluster.admin().output(&["init", "--source", "polling"]).await?;
+    assert!(refused.code == Some(1) && refused.stderr.contains("repairing the slot"), "{refused}");
     write_while_the_decoder_waits(&cluster).await?;
     relay.wait_log("recorded a gap", LIMIT).await?;
     cluster.kill_relay(&mut relay).await?;

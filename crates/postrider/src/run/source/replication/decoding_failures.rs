@@ -7,25 +7,30 @@ use postrider_relay::Lsn;
 /// Giving up can lead to replacing the slot, so it takes several failures that are not all part of one brief fault.
 const FAILURES_MIN: u32 = 3;
 const DURATION_MIN: Duration = Duration::from_secs(5);
+/// Failures that are further apart have separate causes. Each attempt may have to read much WAL first.
+const PAUSE_MAX: Duration = Duration::from_secs(1800);
 
 /// The internal errors of the walsender since the delivered position last changed.
 #[derive(Default)]
 pub(super) struct DecodingFailures {
     /// The delivered position and the time at the first of them.
     first: Option<(Lsn, Instant)>,
+    latest: Option<Instant>,
     failures: u32,
 }
 
 impl DecodingFailures {
     /// Counts a failure at the delivered `position`, and returns whether the slot cannot continue.
     pub(super) fn count(&mut self, position: Lsn, now: Instant) -> bool {
+        let is_repeated =
+            self.latest.replace(now).is_some_and(|latest| now.duration_since(latest) <= PAUSE_MAX);
         match self.first {
-            Some((first, since)) if first == position => {
+            Some((first, since)) if first == position && is_repeated => {
                 self.failures = self.failures.saturating_add(1);
                 self.failures >= FAILURES_MIN && now.duration_since(since) >= DURATION_MIN
             }
             _ => {
-                *self = Self { first: Some((position, now)), failures: 1 };
+                (self.first, self.failures) = (Some((position, now)), 1);
                 false
             }
         }
@@ -42,6 +47,7 @@ mod tests {
             ("they last", &[(7, 0), (7, 1), (7, 5)][..], true),
             ("they are brief", &[(7, 0), (7, 1), (7, 2), (7, 4)], false),
             ("they are few", &[(7, 0), (7, 60)], false),
+            ("they are far apart", &[(7, 0), (7, 3600), (7, 7200)], false),
             ("delivery has advanced", &[(7, 0), (7, 1), (8, 5), (8, 9)], false),
         ] {
             let (mut counter, start) = (DecodingFailures::default(), Instant::now());
