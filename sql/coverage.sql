@@ -35,13 +35,14 @@
 --   former      relations that have left the outbox, but whose events the slot may still hold. Each is
 --               {oid, table, until, xid}, with the WAL position and the next transaction ID when it was found missing.
 --   tables      the life cycle of each outbox table, by its configured name. This file records when the relay stops reading
---               a table and when it resumes, because that relay may belong to an earlier release. An entry may have:
+--               a table and when it resumes, because that relay may belong to an earlier release. The binary writes the
+--               other members. An entry may have:
 --     state          "added" if init lists the table and no relay's configuration has yet, "active" once one has, and
 --                    "removed" if the latest init did not list it
 --     route          {exchange, routing_key}, for a relay whose configuration does not list the table
 --     mapping        a hash of the other settings with which its messages are to be built
 --     unread_from    the transaction from which the relay passes over its rows
---     existing_from  the transaction from which its rows were unread when init added it
+--     existing_from  the transaction from which its rows were unread when init added it; --existing decides about them
 --     proven_until   every row before this transaction had reached the relay or a gap when init removed the table
 --     is_withdrawn   true if init removed the table while its state was "added"
 --     root           the OID of a table that is not read, which identifies it after a rename
@@ -277,7 +278,7 @@ comment on function postrider.was_repacked is
 --
 -- The function lists each object through which "command" on the table "target" would run code that an untrusted role
 -- controls. "command" is select, insert, update or delete. "function" is the function that the untrusted role owns, if any.
--- A role is trusted if it is a member of the current role, or of the role that installed these functions.
+-- A role is trusted if it is a member of the current role, or of the owner of check_coverage.
 --
 -- The subqueries answer four questions in turn:
 --   1. Which tables does the statement use, and how?          foreign_keys, reached, relations
@@ -422,7 +423,7 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
         -- The owner of a function can replace its body.
         select c.catalog, c.id, p.oid, p.proowner from calls c join pg_proc p on p.oid = c.callee
         union
-        -- The author of an expression can misuse a trusted function, such as query_to_xml. Only these are harmless:
+        -- The author of an expression can misuse a trusted function, such as query_to_xml. Only these are accepted:
         select c.catalog, c.id, null, c.author from calls c join pg_proc p on p.oid = c.callee
         where not (
             -- an immutable function (i), or one without arguments that is not built in,
@@ -482,8 +483,10 @@ comment on function postrider.require_trusted_code is
     'Internal: fails with insufficient_privilege if untrusted_code finds anything.';
 
 -- A row that was inserted before "link" existed never reached the relay. The result true therefore excuses a gap, and is
--- returned only if the catalog or the rows show that there was no such row. Any doubt, a missing privilege or a busy table
--- gives false.
+-- returned only if the catalog or the rows show that there was no such row. A missing privilege or a busy table gives false.
+--
+-- The test relies on the statistics about updates, which lag and can be reset. It examines only the first 100,000 visible
+-- rows, where earlier rows normally are, and cannot see a row that has been deleted.
 create or replace function postrider.was_empty(relation oid, link jsonb) returns boolean
 language plpgsql
 set search_path = pg_catalog, pg_temp set row_security = off set synchronize_seqscans = off
@@ -525,7 +528,7 @@ begin
         return false;
     end if;
 
-    -- Otherwise the rows decide. Earlier rows are at the start of the table, so the scan can be bounded.
+    -- Otherwise the rows decide.
     begin
         perform postrider.require_trusted_code(relation, 'select');
         execute format($scan$
@@ -541,7 +544,7 @@ begin
                     when inserted.xid = link_xid then inserted.command < link_command or not has_first_file
                     -- A transaction with a lower ID inserted it. If the table is as new as the link, it cannot have done so earlier.
                     when inserted.xid < link_xid then not is_created_with_link
-                    -- A higher ID is later, unless it is a savepoint of the link's transaction. That inserted the table's
+                    -- A higher ID counts as later, unless it is a savepoint of the link's transaction. That inserted the table's
                     -- first row, after the command that created the table and before the one that created the link.
                     else is_created_with_link and inserted.ctid = '(0,1)' and inserted.xid <= link_xid + 64
                         and inserted.command > storage_command and inserted.command < link_command end)$scan$,

@@ -772,9 +772,8 @@ comment on function postrider.upgrade_triggers is 'Internal: replaces the trigge
 -- Sets a polling relay up, or repairs it. The relay's positions will be above "above". The call takes no lock that delays
 -- writers if there is nothing to change.
 --
--- The helpers follow this function, in the order in which it calls them. The first read and the first write of each table stay
--- here, and so do the changes to the outbox tables. Earlier releases explain a missing privilege only if the error comes from
--- a function that they know.
+-- The remaining helpers follow this function. Earlier releases attribute an error in a function that they do not know to the
+-- application, so the statements that commonly lack a privilege stay here. init serializes its calls with an advisory lock.
 create or replace function postrider.start_polling(slot_name text, outboxes text[], above pg_lsn default '0/0')
 returns void language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare
@@ -891,7 +890,8 @@ begin
     if catalog_row.relkind = 'p' and not has_function_privilege(catalog_row.relowner, 'postrider.capture()', 'execute') then
         execute format('grant execute on function postrider.capture to %s', catalog_row.relowner::regrole);
     end if;
-    -- If this schema is dropped, the comment tells init that the table's rows have to be sent. Another comment is kept.
+    -- If this schema is dropped, the comment tells init that the table's rows have to be sent. An existing comment is
+    -- not replaced.
     if catalog_row.relnamespace <> 'postrider'::regnamespace and pg_has_role(catalog_row.relowner, 'usage')
             and obj_description(catalog_row.reltype, 'pg_type') is null then
         execute format('comment on type %s is %L', polled, 'Polled by Postrider');

@@ -134,12 +134,13 @@ create table if not exists postrider.relay (
     source            text not null default 'wal', -- or 'polling', which uses no slot or publication (polling.sql)
     acknowledged_lsn  pg_lsn,               -- the last position of release 0.2 or 0.3; valid while delivered_lsn is one lower
     replays           jsonb,                -- the progress of recent replays: {"ID": {"done": N, "unrouted": N, "handled": N}}
-    -- The rows that were not sent, as an array. An element with "from" is a range of transactions:
+    -- The rows that were not sent, as an array. An element with "to" is a range of transactions:
     --   relation     the OID of the table or partition; null for all of them
     --   from, to     the half-open range of 64-bit transaction IDs
     --   at, cluster  when the range ended, and the system identifier of the cluster that has assigned the IDs
     --   empty        true if no table had a row
-    --   given_up     true if an operator has given up all older rows, and false if nobody has decided about the rows
+    --   given_up     true if an operator has given up all older rows, and false if nobody has decided about the rows;
+    --                null if only some rows were skipped, or if a release before 0.7 has written the range
     --   closed       true once the range yields no more receipts
     -- Any other element has "empty": true, so that it is not taken for a range, and one of these members:
     --   selection    {only, values}: the filters and the status values with which the relay has selected rows
@@ -758,9 +759,9 @@ comment on function postrider.active_session is
 
 grant execute on function postrider.active_session to public;
 
--- Applies an operator's decision to stored events, and announces it to the relay in postrider.command. The decision covers all
--- undelivered events of the given aggregates, and the events at the given positions. The results are the ids of the requests,
--- and the number of changed rows.
+-- Applies an operator's decision to stored events, and announces it to the relay in postrider.command. The decision covers the
+-- parked and released events that hold the given aggregates back, and the events at the given positions. "source_end" is only
+-- copied to the requests. The results are the ids of the requests, and the number of changed rows.
 --
 -- The function runs as its owner, because operators may not change a row's state themselves. A caller chooses only the relay,
 -- the rows and one of the five transitions below. No argument becomes SQL, and no message is changed or returned.
@@ -800,7 +801,7 @@ begin
     end if;
 
     -- Each of the relay's transactions on the quarantine takes this lock too. A switch of the source replaces the row,
-    -- so a statement that has waited for the switch finds none.
+    -- so a statement that has waited for the switch finds none. A relay that has no row at all cannot be running.
     for attempt in 1..2 loop
         select r.decisions_seen into decision.seen from postrider.relay r where r.slot = relay_name for update;
         exit when found;
@@ -875,7 +876,7 @@ $$;
 comment on function postrider.possible_sender is
     'Internal: returns the relay''s session if it may have loaded one of the events of a decision, and otherwise null.';
 
--- A statement for each entry uses an index whatever the table's statistics say.
+-- With the planner settings of decide, a statement for each entry uses an index whatever the table's statistics say.
 create or replace function postrider.change_states(decision record, part record, request bigint, out changed bigint)
 language plpgsql set search_path = pg_catalog, pg_temp as $$
 declare

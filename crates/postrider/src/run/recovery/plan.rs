@@ -134,7 +134,7 @@ impl Outcome {
 enum Automation {
     /// The setting is off.
     Off,
-    /// A recovery has failed recently. The relay only sends rows that are already copied.
+    /// A recovery has failed recently. The relay streams and sends copied rows, but neither begins nor finishes a recovery.
     Paused,
     /// The present recovery is left to an operator, because it is excessive or includes the history of an added table. The
     /// relay sends rows that are already copied, and closes their gaps.
@@ -278,7 +278,7 @@ fn run(facts: &Facts, known: &Known, automation: Automation) -> Step {
     }
 }
 
-/// The source could be read. Rows that are already copied come first, then the gaps, and then the stream.
+/// The source is usable. Rows that are already copied come first, then the gaps, and then the stream.
 fn run_with_usable_source(facts: &Facts, known: &Known, automation: Automation) -> Step {
     use Automation::{Allowed, Declined, Off, Paused};
     match (facts.backfill, automation) {

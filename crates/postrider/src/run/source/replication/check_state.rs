@@ -39,7 +39,7 @@ impl CheckState {
         self.last_requested
     }
 
-    /// Starts a check, and cancels the running one.
+    /// Replaces the running check. A check proceeds only while [`Self::finish`] is polled.
     pub(super) fn start(&mut self, id: CheckId, check: BoxFuture<'static, CheckResult>) {
         self.running = Some((id, check));
     }
