@@ -8,7 +8,8 @@ use crate::output::suggest::{self, Events};
 
 const DRAIN: &str = "let its consumer catch up, or raise its length limit; the relay retries by itself";
 const ASK_STATUS: &str = "if this lasts, postrider status shows what holds the relay back";
-const ASK_CONSUMER: &str = "postrider verify shows whether a consumer has handled it";
+const ASK_CONSUMER: &str = "postrider verify shows whether a consumer has handled it, and so does postrider inbox list \
+    --all-states on the consumer's database";
 
 /// `is_active` says whether a relay is running, and `failing` is what that relay reports.
 pub(super) fn add(event: &mut Event, is_active: bool, failing: &[Failing]) {
