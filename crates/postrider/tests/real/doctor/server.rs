@@ -1,4 +1,5 @@
-//! `doctor` findings about server settings and WAL retention, on a private PostgreSQL 18 server.
+//! `doctor` findings about server settings and WAL retention, on a private PostgreSQL 18 server, and about the
+//! server's release.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -188,6 +189,32 @@ async fn restart(doctor: &mut Doctor, server: &mut Postgres) -> Result<()> {
     server.restart(Stop::Fast).await?;
     doctor.env.sql = doctor.env.scope.connect().await?;
     Ok(())
+}
+
+/// The tests have no server with a known fault, so the catalog of one database is changed to report such a release.
+#[tokio::test]
+async fn a_release_with_a_known_fault_causes_a_warning() -> Result<()> {
+    let doctor = Doctor::new(TestEnv::new("doctor release").await?);
+    doctor
+        .env
+        .sql
+        .batch_execute("alter function pg_catalog.current_setting(text) rename to real_setting")
+        .await?;
+    let report_release = |release: &str| {
+        format!(
+            "create or replace function pg_catalog.current_setting(text) returns text language sql stable
+             return case when $1 = 'server_version' then '{release}' else real_setting($1) end"
+        )
+    };
+    doctor.env.sql.batch_execute(&report_release("15.12")).await?;
+    let finding = doctor.find("PR-152").await?;
+    ensure!(finding.to_string().contains("upgrade the server to 15.14"), "{finding}");
+    let mut relay = doctor.env.start_relay().await?;
+    relay.expect_drain().await?;
+    ensure!(relay.log_text().contains("PostgreSQL 15.12 has a known fault"), "{}", relay.log_text());
+
+    doctor.env.sql.batch_execute(&report_release("15.14")).await?;
+    doctor.wait_resolved(&["PR-152"]).await
 }
 
 mod extended {
