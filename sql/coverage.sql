@@ -330,11 +330,12 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             array(select follows_parent from reached)) r (relation, verb, follows_parent)
         join pg_class c on c.oid = r.relation),
 
-    -- The triggers that can fire. Disabled ones (D) and those of foreign keys are left out. tgtype has one bit for each command.
+    -- The triggers that can fire. Disabled ones (D) are left out, and so are those of keys, which refer to an index. tgisinternal
+    -- cannot be used, because PostgreSQL 14 also sets it for a partition's copy of a trigger. tgtype has one bit for each command.
     triggers as (
         select t.oid, t.tgfoid, t.tgqual, r.relowner
         from relations r join pg_trigger t on t.tgrelid = r.oid
-        where t.tgenabled <> 'D' and not t.tgisinternal
+        where t.tgenabled <> 'D' and t.tgconstrindid = 0
             and t.tgtype & case r.verb when 'insert' then 4 when 'delete' then 8 when 'update' then 16 else 0 end <> 0),
 
     -- The expressions of those tables, whose "author" is the table's owner. The planner evaluates their constant parts, even
@@ -388,8 +389,10 @@ language sql stable set search_path = pg_catalog, pg_temp set jit = off as $$
             union all select rngtypid, true from pg_range where rngmultitypid = y.oid                -- of a multirange
             -- The types to which a domain's constraints and its default convert a value.
             union all select m[1]::oid, true
-            from pg_constraint, regexp_matches(concat(conbin, y.typdefaultbin), '[:]resulttype ([0-9]+)', 'g') m
-            where contypid = y.oid and t.checked) next),
+            from (select conbin::text from pg_constraint where contypid = y.oid
+                    union all select y.typdefaultbin::text where command = 'insert') e (tree),
+                regexp_matches(e.tree, '[:]resulttype ([0-9]+)', 'g') m
+            where t.checked) next),
 
     -- The same rows, without the planner's estimate.
     types (id, checked) as (

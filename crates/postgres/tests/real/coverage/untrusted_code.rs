@@ -66,9 +66,21 @@ const CASES: &[(&str, &str, &str)] = &[
     ("create domain d integer check (f(value) > 0); create table o (id integer, v d)", "insert update", "insert"),
     ("create domain d integer default f(1); create table o (id integer, v d)", "insert", "insert"),
     ("create domain d integer check (f(value) > 0); TABLE; alter table o add check (id::d > 0)", "insert update", "update"),
+    (
+        "create domain inner_d integer check (f(value) > 0); create domain d integer default 1::inner_d;
+         create table o (id integer, v d)",
+        "insert",
+        "insert",
+    ),
     ("TABLE; create trigger t after insert on o for each row execute function t()", "insert", "insert"),
     ("TABLE; create trigger t before update on o for each row execute function t()", "update", "update"),
     ("PARTS; create trigger t after delete on p for each row execute function t()", "update delete", "delete"),
+    (
+        "create table parent (id integer, v integer) partition by list (id); create table o partition of parent default;
+         create trigger t after delete on parent for each row execute function t()",
+        "delete",
+        "delete",
+    ),
     (
         "TABLE; create trigger t before update on o for each row when (f(new.id) > 0)
          execute function suppress_redundant_updates_trigger()",
