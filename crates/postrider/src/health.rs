@@ -43,7 +43,7 @@ pub(crate) struct Health {
     pub(crate) detail: String,
     /// The state machine's figures; `None` before the first update.
     pub(crate) relay: Option<Snapshot>,
-    /// The slot's figures; `None` before the first check.
+    /// The slot's figures; `None` before the first check, and on a standby.
     pub(crate) slot: Option<SlotFigures>,
 }
 

@@ -228,9 +228,7 @@ impl Metrics {
             self.set_gauge(&UNREPORTED_EVENTS, &[], float(relay.unreported_events));
             self.set_gauge(&QUARANTINE_EVENTS, &[], float(relay.quarantine_events));
         }
-        if let Some(slot) = &health.slot {
-            self.set_gauge(&GAPS, &[], float(slot.gaps));
-        }
+        self.set_gauge(&GAPS, &[], float(health.slot.as_ref().map_or(0, |slot| slot.gaps)));
         self.update_unread_tables(health.slot.as_ref().map_or(&[], |slot| &slot.unread_tables));
         self.update_wal(health.wal(source));
         let pending = source.pending().unwrap_or_default();

@@ -92,7 +92,7 @@ struct Settings {
     drain_timeout: Duration,
 }
 
-/// What the sessions have found out for the health report and the log. Each value survives until a newer one replaces it.
+/// What the sessions have found out for the health report and the log. The values outlast the end of a session.
 #[derive(Default)]
 struct LastKnown {
     source_identity: String,
@@ -312,6 +312,10 @@ impl<S: EventSource> MainLoop<S> {
     fn on_disconnected(&mut self, cause: NoSession) {
         if matches!(&self.session, SessionState::Closed(previous) if *previous == cause) {
             return;
+        }
+        // A standby does not check the slot, and its last figures would keep an alert firing after the cause has gone.
+        if matches!(cause, NoSession::Standby { .. } | NoSession::Leased) {
+            self.last_known.slot = None;
         }
         match &cause {
             NoSession::Standby { pid } => {

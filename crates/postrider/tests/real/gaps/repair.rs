@@ -1,10 +1,11 @@
 //! How a gap is reported, repaired and dismissed.
 
 use anyhow::{Result, ensure};
+use nix::sys::signal::Signal;
 use testenv::{Postgres, PostgresOptions, Stop};
 
 use super::{HIDE_ONE, PLAIN, PRUNE, with_outbox};
-use crate::support::{LIMIT, TestEnv, expect, wait_fatal_error};
+use crate::support::{LIMIT, RelayProcess, TestEnv, expect, wait_fatal_error};
 
 #[tokio::test]
 async fn a_gap_is_reported_everywhere_until_it_is_dismissed() -> Result<()> {
@@ -27,6 +28,31 @@ async fn a_gap_is_reported_everywhere_until_it_is_dismissed() -> Result<()> {
     env.prune_until("o", &[]).await?;
     env.expect_empty_queue().await?;
     relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn a_relay_that_becomes_a_standby_stops_reporting_the_gap() -> Result<()> {
+    let env = with_outbox("former active", PLAIN).await?;
+    let mut first = env.start_relay().await?;
+    env.execute(HIDE_ONE).await?;
+    first.wait_metric("postrider_gaps", &[], 1.0).await?;
+    let mut second = RelayProcess::start(&env.program)?;
+    second.wait_reason("standby", LIMIT).await?;
+
+    first.signal(Signal::SIGSTOP)?;
+    // This ends the walsender, and any transaction that the first relay has open.
+    env.execute(
+        "select pg_terminate_backend(pid) from pg_stat_activity
+         where datname = current_database() and usename = 'postrider_relay'",
+    )
+    .await?;
+    second.wait_ready(LIMIT).await?;
+    first.signal(Signal::SIGCONT)?;
+    first.wait_reason("standby", LIMIT).await?;
+
+    second.wait_metric("postrider_gaps", &[], 1.0).await?;
+    first.wait_metric("postrider_gaps", &[], 0.0).await?;
+    first.wait_metric("postrider_slot_retained_bytes", &[], 0.0).await
 }
 
 #[tokio::test]

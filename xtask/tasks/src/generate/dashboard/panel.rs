@@ -152,7 +152,7 @@ fn timeline(metric: &Metric, unit: Unit, states: States) -> Query {
     if unit == Unit::RelayState {
         labels.push("instance");
     } else {
-        // A standby keeps reporting the status that it saw when it was last active.
+        // Before 0.11.0, a standby keeps reporting the status that it saw when it was last active.
         index = format!(r#"({index} unless on ({RELAY}) postrider_ready{{reason="standby"}} == 1)"#);
     }
     let expression = format!("max by ({}) ({index}{})", labels.join(", "), query::join_selected_relays());
