@@ -27,7 +27,7 @@ const WATCH_RECONNECT: Duration = Duration::from_secs(2);
 /// The pause between the logins that show where a session's own address leads. Two of them fit in 30 s. They rarely
 /// coincide with the relay's other periodic logins, which may need the last free connection.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(13);
-/// After a login has reached another primary, the next ones follow after this pause.
+/// The pause between logins once one of them has reached another primary.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many such logins in a row, the address has left the session's server. An address that chooses between two
 /// servers at random causes that once in a million times.

@@ -47,7 +47,7 @@ const NO_FREE_SLOT: &str = "53400";
 /// Whether a slot sends every transaction that has not been delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SlotProof {
-    /// It does. Only this result justifies saying that no event is missed.
+    /// The slot sends all of them. Only this result justifies saying that no event is missed.
     Proven,
     /// The decoder's snapshot is incomplete at the delivered position.
     SkipsEvents,
@@ -168,7 +168,8 @@ async fn has_unread_timeline(
     Ok(!timeline_history(admin, target).await?.directly_follows(read.cast_unsigned()))
 }
 
-/// The result for a slot that lacks its snapshot. That lasts until the slot's start moves, but calls for only one gap.
+/// Returns the result for a slot that lacks its snapshot. The snapshot is missing until the slot's `restart_lsn` moves, but
+/// the gap is recorded only once.
 async fn without_snapshot(
     admin: &Admin,
     target: &RelayTarget,

@@ -17,7 +17,7 @@ use crate::sql::target::RelayTarget;
 #[derive(Clone, Copy)]
 enum Ranges {
     All,
-    /// Those that have no beginning, because they hold the rows that were there before the relay.
+    /// The ranges that have no beginning, because they hold the rows that were there before the relay.
     Initial,
     GivenUp,
     Undecided,

@@ -24,7 +24,7 @@ use crate::sql::quote::{comma_list, literal, text_array};
 use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
 
-/// Enough to make the planning and the round trips negligible. A page's payloads are not kept.
+/// A page of this size makes the cost of planning and of the round trips negligible. Its payloads are not kept in memory.
 const PAGE_ROWS: i64 = 2000;
 
 /// A type with a lower OID is built in. The comparison operators of other types are not on the session's `search_path`.
@@ -54,7 +54,7 @@ pub struct Page {
     table: usize,
     first: Vec<String>,
     last: Vec<String>,
-    /// Their number when the scan began.
+    /// The number of rows that the page had when the scan began.
     pub rows: u64,
 }
 
@@ -80,7 +80,7 @@ pub struct Examined {
     pub standing: Standing,
 }
 
-/// Tells apart the cases in which a [`RowProof`] leaves open whether the relay was to send a row.
+/// Distinguishes the cases in which a [`RowProof`] does not show whether the relay should have sent a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The row may be older than the relay.

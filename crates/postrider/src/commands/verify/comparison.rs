@@ -44,7 +44,7 @@ pub(super) struct Outcome {
     pub(super) unknown: BTreeMap<&'static str, u64>,
     /// All missing events.
     pub(super) fix: Fix,
-    /// The latest `--limit` of them.
+    /// The latest missing events, up to `--limit`.
     pub(super) events: Vec<Event>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Comparison<'a> {
     subscription: Subscription<'a>,
     reader: RowReader,
     limit: usize,
-    /// False once the relay at `http.listen` has had no answer, so that later pages do not wait for it.
+    /// This becomes false if the relay at `http.listen` does not answer, so that later pages do not wait for it.
     asks_relay: Cell<bool>,
     outcome: Outcome,
 }

@@ -37,7 +37,7 @@ pub(super) struct Missing<'a> {
 #[expect(clippy::struct_excessive_bools, reason = "each says whether any of the events has some property")]
 pub(super) struct Fix {
     pub(super) missing: u64,
-    /// The first [`IDS_MAX`] ids, each after the times that order it.
+    /// The first [`IDS_MAX`] ids, each with the times by which it is sorted.
     ids: Vec<(Option<i64>, Option<i64>, Box<str>)>,
     period: Option<Period>,
     /// A period would not select every missing event.
@@ -53,7 +53,7 @@ pub(super) struct Fix {
 #[derive(Default)]
 struct EventType {
     is_missing: bool,
-    /// Spans the events that a replay should not send.
+    /// The period that contains the events which a replay should not send.
     avoided: Option<Period>,
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Report {
     events: Vec<Event>,
     /// The commands that send all missing events.
     next_steps: Vec<String>,
-    /// Null without `--queue`, or if the broker has not said.
+    /// Null without `--queue`, or if the broker has not reported the queue's length.
     queue: Option<Queue>,
     since: Option<String>,
     until: Option<String>,

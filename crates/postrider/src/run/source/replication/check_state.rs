@@ -1,4 +1,4 @@
-//! What a session knows about its checks: the one that is running, the latest one, and for how long they have been failing.
+//! Tracks a session's checks of the slot: the running check, the latest request, and any current series of failures.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ pub(super) struct CheckResult {
 pub(super) struct CheckState {
     running: Option<(CheckId, BoxFuture<'static, CheckResult>)>,
     last_requested: Option<CheckId>,
-    /// Since when the checks have been failing, and the latest error.
+    /// The time of the first failure since the last success, and the latest error.
     failure: Option<(Instant, Error)>,
 }
 
@@ -64,14 +64,14 @@ impl CheckState {
         self.failure = None;
     }
 
-    /// Returns for how long the checks have been failing.
+    /// Records a failed check, and returns the time that has passed since the first of the consecutive failures.
     pub(super) fn on_failure(&mut self, error: Error) -> Duration {
         let since = self.failure.take().map_or_else(Instant::now, |(since, _)| since);
         self.failure = Some((since, error));
         since.elapsed()
     }
 
-    /// The time of the first failure since the last success, and the latest error.
+    /// Returns `None` unless the latest check has failed.
     pub(super) fn failure(&self) -> Option<&(Instant, Error)> {
         self.failure.as_ref()
     }

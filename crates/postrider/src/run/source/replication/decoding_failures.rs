@@ -1,19 +1,21 @@
-//! Tells a slot that the server can never decode from a walsender that has failed once.
+//! Counts the walsender's failures, in order to distinguish a transient fault from a slot that the server cannot decode.
 
 use std::time::{Duration, Instant};
 
 use postrider_relay::Lsn;
 
-/// Giving up can lead to replacing the slot, so it takes several failures that are not all part of one brief fault.
+/// A recovery may replace a slot that the relay gives up. The relay therefore requires this many failures, and they must span
+/// at least [`DURATION_MIN`].
 const FAILURES_MIN: u32 = 3;
 const DURATION_MIN: Duration = Duration::from_secs(5);
-/// Failures that are further apart have separate causes. Each attempt may have to read much WAL first.
+/// The count starts again after a longer pause between two failures. The limit is high because each attempt may have to read
+/// much WAL before it fails.
 const PAUSE_MAX: Duration = Duration::from_secs(1800);
 
 /// The internal errors of the walsender since the delivered position last changed.
 #[derive(Default)]
 pub(super) struct DecodingFailures {
-    /// The delivered position and the time at the first of them.
+    /// The delivered position and the time when the first failure occurred.
     first: Option<(Lsn, Instant)>,
     latest: Option<Instant>,
     failures: u32,

@@ -25,7 +25,7 @@ const GAUGES: [(&str, &str); 10] = [
 /// A relay's state, and the gauges that differ from [`GAUGES`]. The state `gone` is that of a relay which has stopped.
 type Relay<'a> = (&'a str, &'a [(&'a str, &'a str)]);
 
-/// The series of these relays in the first two minutes.
+/// Builds promtool's input series for these relays. The samples cover the first two minutes of the test.
 fn series(relays: &[Relay<'_>]) -> Vec<Value> {
     let mut input = Vec::new();
     for (instance, (state, changed)) in relays.iter().enumerate() {
