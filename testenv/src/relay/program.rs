@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use tokio::time::timeout;
 
 use super::Relay;
-use crate::install::temporary;
+use crate::install::{binaries, temporary};
 use crate::process::guard::Guard;
 use crate::process::log::Log;
 use crate::process::seed;
@@ -73,6 +73,15 @@ impl Program {
     pub fn argument(mut self, argument: impl Into<OsString>) -> Self {
         self.arguments.push(argument.into());
         self
+    }
+
+    /// Runs the binary in a session of its own, if `setsid` is installed.
+    ///
+    /// Linux divides CPU time among sessions first (see "autogroup" in sched(7)). On a busy machine, a relay that shares its
+    /// session with all tests and compilers can miss a timeout of a few seconds.
+    #[must_use]
+    pub fn in_own_session(self) -> Self {
+        if binaries::on_path("setsid") { self.launched_by(&Command::new("setsid")) } else { self }
     }
 
     /// Runs the binary through the program and the arguments of `launcher`, which must replace itself with it.

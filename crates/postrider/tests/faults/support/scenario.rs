@@ -128,6 +128,9 @@ impl Scenario {
         for (key, value) in &options.configuration {
             program = program.set(key, *value);
         }
+        if options.session.iter().any(|setting| setting.starts_with("wal_sender_timeout=")) {
+            program = program.in_own_session();
+        }
         Ok(Self {
             servers,
             pooled_broker,
