@@ -58,26 +58,54 @@ fn cli_reference() -> String {
     let mut cli = Cli::command().disable_help_subcommand(true);
     cli.build();
     let global = cli.get_arguments().filter(|arg| arg.is_global_set()).map(option_item);
-    let sections: String = cli.get_subcommands().map(command_section).collect();
+    let commands: Vec<_> = cli.get_subcommands().collect();
+    let sections: String = commands
+        .iter()
+        .enumerate()
+        .map(|(index, command)| command_section(command, &commands[..index]))
+        .collect();
     format!("## Global options\n{}{sections}", list(global))
 }
 
 /// A term and its description.
 type Item = (String, String);
 
+/// A command refers to an earlier one if they have at least this many options in common.
+const SHARED_MIN: usize = 3;
+
 /// Describes a top-level command and its subcommands.
-fn command_section(command: &Command) -> String {
-    let lists = if command.has_subcommands() {
+fn command_section(command: &Command, earlier: &[&Command]) -> String {
+    let mut subcommands = String::new();
+    if command.has_subcommands() {
         let item = |command: &Command| (format!("`{}`", command.get_name()), about(command));
-        format!("{}\nOptions:\n{}", list(command.get_subcommands().map(item)), subcommand_options(command))
-    } else {
-        list(own_options(command))
-    };
-    format!("\n## `postrider {}`\n\n{}\n{lists}", command.get_name(), about(command))
+        subcommands = format!("{}\nOptions:\n", list(command.get_subcommands().map(item)));
+    }
+    let options = list(refer_to_earlier(options(command), earlier).into_iter());
+    format!("\n## `postrider {}`\n\n{}\n{subcommands}{options}", command.get_name(), about(command))
+}
+
+/// Replaces the options that an earlier command has already described by one item that links to it.
+fn refer_to_earlier(items: Vec<Item>, earlier: &[&Command]) -> Vec<Item> {
+    for command in earlier {
+        let known = options(command);
+        let (shared, mut own): (Vec<_>, Vec<_>) =
+            items.iter().cloned().partition(|item| known.contains(item));
+        if shared.len() >= SHARED_MIN {
+            let usages: Vec<_> = shared.into_iter().map(|(usage, _)| usage).collect();
+            let name = command.get_name();
+            own.push((usages.join(", "), format!("As for [`{name}`](#postrider-{name}).")));
+            return own;
+        }
+    }
+    items
+}
+
+fn options(command: &Command) -> Vec<Item> {
+    if command.has_subcommands() { subcommand_options(command) } else { own_options(command).collect() }
 }
 
 /// Lists each option once, with the subcommands that take it unless all of them do.
-fn subcommand_options(group: &Command) -> String {
+fn subcommand_options(group: &Command) -> Vec<Item> {
     let mut options: Vec<(Item, Vec<&str>)> = Vec::new();
     for command in group.get_subcommands() {
         assert!(!command.has_subcommands(), "the page has only two levels of commands");
@@ -89,10 +117,11 @@ fn subcommand_options(group: &Command) -> String {
         }
     }
     options.sort_by_key(|(_, names)| std::cmp::Reverse(names.len()));
-    list(options.into_iter().map(|((usage, description), names)| {
+    let items = options.into_iter().map(|((usage, description), names)| {
         let is_common = names.len() == group.get_subcommands().count();
         (if is_common { usage } else { format!("{usage} ({})", names.join(", ")) }, description)
-    }))
+    });
+    items.collect()
 }
 
 fn about(command: &Command) -> String {
