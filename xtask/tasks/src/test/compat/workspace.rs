@@ -1,4 +1,4 @@
-//! Assembles a copy of the checkout in which the tests, the examples and the manual are those of a release.
+//! Assembles a copy of the checkout in which the tests, the examples, the dashboard and the manual are those of a release.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -84,10 +84,11 @@ fn is_client_test(path: &str) -> bool {
     path.strip_prefix(CLIENTS).is_some_and(|path| CLIENT_TESTS.iter().any(|part| path.contains(part)))
 }
 
-/// The pages `api-*.md` stay, because the tests that read them require a complete list of the library's interface.
+/// The pages `api-*.md` stay, because the tests that read them require a complete list of the library's interface. The
+/// dashboard is that of the release, because users keep the copy that they have imported into Grafana.
 fn comes_from_the_release(path: &str) -> bool {
-    let is_in_folder =
-        ["crates/inbox/tests/", "testenv/", "docs/"].iter().any(|folder| path.starts_with(folder));
+    let folders = ["crates/inbox/tests/", "crates/postrider/dist/grafana/", "testenv/", "docs/"];
+    let is_in_folder = folders.iter().any(|folder| path.starts_with(folder));
     is_client_test(path) || (is_in_folder && !path.starts_with("docs/api-"))
 }
 
@@ -168,6 +169,7 @@ mod tests {
             ("crates/inbox/clients/go/inbox/handler_test.go", true),
             ("crates/inbox/clients/java/Worker.java", true),
             ("crates/inbox/tests/real/main.rs", true),
+            ("crates/postrider/dist/grafana/postrider.json", true),
             ("docs/inbox-java.md", true),
             ("crates/inbox/clients/go/internal/cause/cause.go", false),
             ("crates/inbox/clients/java/src/main/java/postrider/Workers.java", false),
