@@ -45,8 +45,10 @@ pub(super) fn assemble(
     }
     fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
 
-    let current =
+    let mut current =
         libraries.map_or_else(|| xtask::workspace::files(root), |revision| files_of(root, revision))?;
+    // A test of 0.10.0 takes everything in that folder for an SQL file.
+    current.retain(|path| path != "sql/README.md");
     copy(root, libraries, &current, &folder)?;
     for path in current.iter().filter(|path| is_client_test(path)) {
         remove_test(&folder.join(path))?;
