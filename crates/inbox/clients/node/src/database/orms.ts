@@ -4,6 +4,7 @@ import { EventEmitter } from 'node:events';
 import type { Pool } from 'pg';
 import { sqlstate, unexpected, withoutValues } from '../model/errors';
 import { ignore, noteBorrowed } from './application-pool';
+import { isPostgresJs, whileConnected } from './postgres-js';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
 import { RETURNED, withClient } from './revocable';
 import { ACCEPTED, type Database, nestedAdapters, ownAdapters, type Queryable } from './sql';
@@ -77,7 +78,10 @@ export function withDrizzle<T extends DrizzleTransaction>(database: {
       return withPlainQueries(pooled, primary);
     }
   }
-  const adapter: Database<T> = (work) => database.transaction((tx) => work(tx, asQueryable(tx)));
+  const adapter: Database<T> = (work) => {
+    const run = (tx: T) => work(tx, asQueryable(tx));
+    return isPostgresJs(pool) ? whileConnected(database, run) : database.transaction(run);
+  };
   if ('rollback' in database) nestedAdapters.add(adapter);
   return withPlainQueries(adapter, primary);
 }

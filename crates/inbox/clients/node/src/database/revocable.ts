@@ -14,7 +14,7 @@ export const RETURNED = Symbol('returned');
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   let returned = false;
-  const guard = (client: object) => guarded(client, () => returned);
+  const guard = (client: object) => guarded(client, () => returned, 'the handler has returned');
   const members: Members = Object(transaction);
   try {
     if (isDrizzle(members)) await handler(withClient(members, guard) as T);
@@ -43,7 +43,8 @@ function isDrizzle(value: Members): boolean {
 /** The methods by which pg and Drizzle's drivers send a statement, or close the connection. */
 const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
-function guarded(client: object, isReturned: () => boolean): object {
+/** A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. */
+export function guarded(client: object, isReturned: () => boolean, reason: string): object {
   return new Proxy(client, {
     get(target, name) {
       if (name === RETURNED) return isReturned();
@@ -52,8 +53,10 @@ function guarded(client: object, isReturned: () => boolean): object {
       return (...values: unknown[]) => {
         if (!isReturned()) return member.apply(target, values);
         const error = new Error(
-          'the transaction has ended: the handler has returned, so its database connection can no longer be used',
+          `the transaction has ended: ${reason}, so its database connection can no longer be used`,
         );
+        // Drizzle calls a method of this result, so nothing would handle a rejected promise.
+        if (name === 'unsafe') throw error;
         const callback = values.at(-1);
         if (name !== 'query' || typeof callback !== 'function') return Promise.reject(error);
         return process.nextTick(callback, error);

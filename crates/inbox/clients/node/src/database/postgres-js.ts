@@ -1,0 +1,36 @@
+/**
+ * Keeps Postgres.js from using the connection of a transaction after that connection has closed.
+ *
+ * The driver rejects such a transaction at once, but still sends its remaining statements and its COMMIT or ROLLBACK.
+ * They end the process with a TypeError, or become part of another transaction if the connection has been reopened.
+ */
+
+import { setImmediate } from 'node:timers/promises';
+import { guarded, withClient } from './revocable';
+
+export function isPostgresJs(client: unknown): boolean {
+  return typeof client === 'function' && 'unsafe' in client && 'begin' in client;
+}
+
+/** Runs `work` in a transaction of Drizzle on Postgres.js. */
+export async function whileConnected<T extends object>(
+  database: { transaction(work: (transaction: T) => Promise<void>): Promise<unknown> },
+  work: (transaction: T) => Promise<void>,
+): Promise<unknown> {
+  let hasEnded = false;
+  const guard = (client: object) => guarded(client, () => hasEnded, 'the driver has finished it');
+  try {
+    return await database.transaction(async (transaction) => {
+      try {
+        await work(withClient(transaction as Record<string, unknown>, guard) as T);
+      } finally {
+        // A statement can fail before the transaction is rejected.
+        await setImmediate();
+        // The driver would send COMMIT or ROLLBACK as soon as this function had finished.
+        if (hasEnded) await new Promise(() => {});
+      }
+    });
+  } finally {
+    hasEnded = true;
+  }
+}
