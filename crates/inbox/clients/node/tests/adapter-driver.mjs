@@ -61,7 +61,9 @@ async function drizzle() {
   const isPostgresJs = env.POOLED_DRIVER === 'postgres-js';
   const orm = await import(isPostgresJs ? 'drizzle-orm/postgres-js' : 'drizzle-orm/node-postgres');
   const db = orm.drizzle({
-    connection: isPostgresJs ? { url: env.DATABASE_URL, max: connection.max, prepare: false } : connection,
+    connection: isPostgresJs
+      ? { url: env.DATABASE_URL, max: connection.max, prepare: false, fetch_types: false }
+      : connection,
   });
   return {
     database: withDrizzle(db),
