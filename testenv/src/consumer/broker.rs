@@ -10,7 +10,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::callbacks::{BrokerReply, ChannelCallbacks};
+use super::callbacks::{BrokerReply, ChannelCallbacks, ConnectionCallbacks};
 
 /// The timeout for each request.
 const LIMIT: Duration = Duration::from_secs(20);
@@ -22,7 +22,7 @@ pub(crate) struct Broker {
     connection: Connection,
     /// Confirms, nacks and returns for published messages.
     pub(super) replies: mpsc::UnboundedReceiver<BrokerReply>,
-    /// Why the broker has closed the channel.
+    /// Why the broker has closed the channel or the connection.
     close_reason: Arc<OnceLock<String>>,
 }
 
@@ -36,6 +36,8 @@ impl Broker {
         let connection = with_timeout("connect to the broker", Connection::open(&arguments)).await?;
         let channel = with_timeout("open a channel", connection.open_channel(None)).await?;
         let close_reason = Arc::default();
+        let callbacks = ConnectionCallbacks { close_reason: Arc::clone(&close_reason) };
+        with_timeout("register for connection events", connection.register_callback(callbacks)).await?;
         // Without a callback, a consumer cancelled by the broker would wait forever.
         let (sender, replies) = mpsc::unbounded_channel();
         let callbacks = ChannelCallbacks { sender, close_reason: Arc::clone(&close_reason) };
@@ -55,7 +57,7 @@ impl Broker {
         RUNTIME.spawn(async move { Self::open(&url).await }).await?
     }
 
-    /// Like [`with_timeout`], but adds the channel's close reason to the error.
+    /// Like [`with_timeout`], but adds the close reason to the error.
     pub(crate) async fn request<T>(
         &self,
         what: &str,
@@ -65,6 +67,11 @@ impl Broker {
             let why = self.close_reason.get().map_or("no close reason", String::as_str);
             format!("complete a broker request ({why})")
         })
+    }
+
+    /// Whether the broker has closed the connection because of a failure of its own.
+    pub(super) fn had_internal_error(&self) -> bool {
+        self.close_reason.get().is_some_and(|reason| reason.contains("541: INTERNAL_ERROR"))
     }
 
     /// Closes the connection. On success the broker has read everything that was sent.

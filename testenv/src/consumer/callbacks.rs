@@ -1,10 +1,11 @@
-//! Receives asynchronous channel events: confirms, nacks, returns and `channel.close`.
+//! Receives asynchronous events: confirms, nacks, returns, `channel.close` and `connection.close`.
 
 use std::sync::{Arc, OnceLock};
 
-use amqprs::callbacks::ChannelCallback;
+use amqprs::callbacks::{ChannelCallback, ConnectionCallback};
 use amqprs::channel::Channel;
-use amqprs::{Ack, BasicProperties, Cancel, CloseChannel, Nack, Return};
+use amqprs::connection::Connection;
+use amqprs::{Ack, BasicProperties, Cancel, Close, CloseChannel, Nack, Return};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
@@ -49,4 +50,23 @@ impl ChannelCallback for ChannelCallbacks {
     async fn publish_return(&mut self, _: &Channel, returned: Return, _: BasicProperties, _: Vec<u8>) {
         let _ = self.sender.send(BrokerReply::Refused(returned.to_string()));
     }
+}
+
+/// Records why the broker has closed the connection.
+pub(super) struct ConnectionCallbacks {
+    pub(super) close_reason: Arc<OnceLock<String>>,
+}
+
+#[async_trait]
+impl ConnectionCallback for ConnectionCallbacks {
+    async fn close(&mut self, _: &Connection, close: Close) -> Result<(), amqprs::error::Error> {
+        let _ = self.close_reason.set(close.to_string());
+        Ok(())
+    }
+
+    async fn blocked(&mut self, _: &Connection, _: String) {}
+
+    async fn unblocked(&mut self, _: &Connection) {}
+
+    async fn secret_updated(&mut self, _: &Connection) {}
 }

@@ -8,6 +8,7 @@ use amqprs::channel::{
 };
 use amqprs::{FieldTable, FieldValue};
 use anyhow::{Context as _, Result};
+use tokio::time::{Instant, sleep};
 use tokio_postgres::types::PgLsn;
 
 use super::broker::Broker;
@@ -39,6 +40,9 @@ impl Queue {
     }
 
     /// Declares a durable queue, with further arguments such as `x-max-length`.
+    ///
+    /// RabbitMQ gives a new quorum queue five seconds to elect its leader, which a busy machine can exceed. It then
+    /// deletes the queue and reports an internal error, so this function repeats the declaration.
     pub async fn declare(
         url: &str,
         name: &str,
@@ -60,10 +64,18 @@ impl Queue {
         }
         let mut declare = QueueDeclareArguments::durable_client_named(name);
         declare.arguments(table);
-        let broker = Broker::open(url).await?;
-        broker.request("declare the queue", broker.channel.queue_declare(declare)).await?;
-        broker.close().await?;
-        Ok(queue)
+        let deadline = Instant::now() + LIMIT;
+        loop {
+            let broker = Broker::open(url).await?;
+            match broker.request("declare the queue", broker.channel.queue_declare(declare.clone())).await {
+                Ok(_) => return broker.close().await.map(|()| queue),
+                Err(error) if broker.had_internal_error() && Instant::now() < deadline => {
+                    eprintln!("{error:#}");
+                    sleep(Duration::from_secs(1)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Declares a classic queue that the broker deletes when its last consumer leaves.

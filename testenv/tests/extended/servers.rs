@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use amqprs::connection::{Connection, OpenConnectionArguments};
 use anyhow::{Context as _, Result};
-use testenv::consumer::{Queue, QueueKind};
+use testenv::consumer::{Message, Queue, QueueKind, publish};
 use testenv::{Pair, Postgres, PostgresOptions, RabbitMqOptions, Scope, Sql, Stop, Tls, eventually, install};
 use tokio::time::timeout;
 
@@ -152,6 +152,22 @@ async fn a_test_can_request_the_current_rabbitmq() -> Result<()> {
     let version = node.ctl().run(&["eval", "rabbit_misc:version()."]).await?;
     assert!(version.contains(install::versions::CURRENT_RABBITMQ), "{version}");
     node.remember_queues().await
+}
+
+#[tokio::test]
+async fn a_quorum_queue_is_declared_although_the_broker_stalls() -> Result<()> {
+    let node = testenv::RabbitMq::start(RabbitMqOptions::current()?).await?;
+    // No queue can elect a leader while the process that stores the votes is suspended.
+    node.ctl().eval("sys:suspend(ra_log_meta).").await?;
+    let resume = async {
+        let has_failed = async || Ok(node.log().contains("Cannot declare quorum queue").then_some(()));
+        eventually("a declaration to fail", LIMIT, has_failed).await?;
+        node.ctl().eval("sys:resume(ra_log_meta).").await
+    };
+    let url = node.guest_url();
+    let (queue, _) = tokio::try_join!(Queue::declare(&url, "stalled", QueueKind::Quorum, &[]), resume)?;
+    publish(&url, "", queue.name(), vec![Message::default()]).await?;
+    queue.wait_take(LIMIT).await.map(drop)
 }
 
 #[tokio::test]
