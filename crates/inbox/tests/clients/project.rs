@@ -27,6 +27,7 @@ pub(crate) enum Release {
     V0_8,
     V0_9,
     V0_10,
+    V0_11,
 }
 
 impl Release {
@@ -39,6 +40,7 @@ impl Release {
             Self::V0_8 => "9108245c",
             Self::V0_9 => "60a74052",
             Self::V0_10 => "94d75a5f",
+            Self::V0_11 => "1408b248",
         }
     }
 }
@@ -157,7 +159,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 7] = [const { OnceCell::const_new() }; 7];
+        static CHECKOUTS: [OnceCell<PathBuf>; 8] = [const { OnceCell::const_new() }; 8];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;
