@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::{Postgres, PostgresOptions};
 
 use super::scenario::{self, wait_states};
-use super::{RELEASES, deferred, dumps, expect_entries, releases, releases_with, waiting};
+use super::{RELEASES, configuration, deferred, dumps, expect_entries, releases, releases_with, waiting};
 use crate::support::{TestEnv, command, expect};
 
 /// Relations, columns, indexes, function definitions, comments and privileges of the schema.
@@ -65,7 +65,7 @@ async fn load(server: &Postgres, release: &Path, dump: &str) -> Result<TestEnv> 
         // The rows have the dates of their recording, so the default retention would delete the finished ones a week later.
         *program = program
             .clone()
-            .env("POSTRIDER_CONFIG", release.join("postrider.toml"))
+            .env("POSTRIDER_CONFIG", configuration(release, "postrider.toml")?)
             .set("quarantine.retention_days", "36500");
     }
     waiting::declare_queue(&env, &[]).await?;
@@ -259,7 +259,7 @@ async fn timers_and_spilled_scheduled_and_cancelled_events_survive_an_upgrade() 
 #[tokio::test]
 async fn doctor_takes_neither_schema_of_version_12_for_a_damaged_one() -> Result<()> {
     let (server, _) = fresh_installation().await?;
-    for release in ["9108245c", "60a74052"].map(|commit| Path::new(RELEASES).join(commit)) {
+    for release in ["0.8.0", "0.9.0"].map(|version| Path::new(RELEASES).join(version)) {
         for env in [restore(&server, &release).await?, load(&server, &release, "polling.dump").await?] {
             let doctor = command(&env.program, "doctor").await?.stdout;
             ensure!(doctor.contains("are in place") && !doctor.contains("PR-015"), "{doctor}");

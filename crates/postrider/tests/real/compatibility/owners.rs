@@ -58,7 +58,7 @@ async fn findings(env: &TestEnv, number: &str) -> Result<Vec<Value>> {
 #[tokio::test]
 async fn new_objects_go_to_the_owner_of_the_existing_functions() -> Result<()> {
     let server = start().await?;
-    for release in ["1dba67b", "4fbec4a7"] {
+    for release in ["0.1.0-pre2", "0.4.0"] {
         for method in ["init", "files", "dry run"] {
             let env = install(&server, &format!("{release}/database.dump")).await?;
             match method {
@@ -80,7 +80,7 @@ async fn new_objects_go_to_the_owner_of_the_existing_functions() -> Result<()> {
 #[tokio::test]
 async fn the_inbox_keeps_an_owner_that_differs_from_that_of_the_relay() -> Result<()> {
     let server = start().await?;
-    let env = install(&server, "4fbec4a7/database.dump").await?;
+    let env = install(&server, "0.4.0/database.dump").await?;
     env.execute(
         "create role billing; grant usage on schema postrider to billing;
         do $$ declare object text; begin
@@ -101,7 +101,7 @@ async fn the_inbox_keeps_an_owner_that_differs_from_that_of_the_relay() -> Resul
 #[tokio::test]
 async fn a_member_is_told_the_grant_that_the_owner_lacks() -> Result<()> {
     let server = start().await?;
-    let env = install(&server, "4fbec4a7/database.dump").await?;
+    let env = install(&server, "0.4.0/database.dump").await?;
     env.execute(
         r#"create role deployer login password 'secret' in role "Shop owner";
         alter schema postrider owner to deployer; grant usage on schema postrider to "Shop owner""#,
@@ -122,7 +122,7 @@ async fn a_member_is_told_the_grant_that_the_owner_lacks() -> Result<()> {
 #[tokio::test]
 async fn doctor_cures_the_mixture_that_an_earlier_upgrade_has_left() -> Result<()> {
     let server = start().await?;
-    let env = install(&server, "4fbec4a7/database.dump").await?;
+    let env = install(&server, "0.4.0/database.dump").await?;
     let newest = env.text("select max(oid)::text from pg_proc").await?;
     apply_files(&env, "schema coverage inbox inbox_deferred").await?;
     env.execute(&format!(

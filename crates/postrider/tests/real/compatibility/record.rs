@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use testenv::Scope;
 
 use super::interface::Interface;
-use super::{RELEASES, dumps, scenario, sql_versions, waiting};
+use super::{RELEASES, configuration, dumps, scenario, sql_versions, waiting};
 use crate::support::TestEnv;
 
 const CHART: &str = "crates/postrider/dist/helm/postrider";
@@ -23,10 +23,13 @@ pub(super) async fn if_requested() -> Result<()> {
         anyhow::Ok(env)
     };
     let released = |path: &str| stdout(Command::new("git").arg("show").arg(format!("{revision}:{path}")));
-    // Cargo runs tests in the folder of their package.
-    let folder = Path::new("tests/releases").join(&revision);
+    let version = stdout(Command::new(&binary).arg("--version"))?;
+    let folder = Path::new(RELEASES).join(version.split_whitespace().nth(1).context("read the version")?);
     std::fs::create_dir_all(&folder)?;
-    let write = |name: &str, text: &str| std::fs::write(folder.join(name), text);
+    let write = |name: &str, text: &str| {
+        let earlier = configuration(&folder, name).ok().and_then(|path| std::fs::read_to_string(path).ok());
+        if earlier.as_deref() == Some(text) { Ok(()) } else { std::fs::write(folder.join(name), text) }
+    };
 
     let env = empty_database().await?;
     let mut interface = scenario::run(&env).await?;

@@ -8,7 +8,7 @@ use testenv::Scope;
 
 use super::api_server::{ApiServer, Clients};
 use super::pod::{Pod, run_jobs, terminate, text};
-use crate::compatibility::releases_with;
+use crate::compatibility::{configuration, releases_with};
 use crate::support::{LIMIT, TestEnv};
 
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/helm/postrider");
@@ -178,9 +178,10 @@ async fn expect_only_unready_pods_are_evicted(clients: &Clients, deployment: &Va
 #[tokio::test]
 async fn the_values_of_earlier_releases_render_the_same_relays() -> Result<()> {
     let clients = Clients::new()?;
-    for release in releases_with("fleet.yaml")? {
-        let [defaults, fleet] =
-            ["values.yaml", "fleet.yaml"].map(|file| format!("--values={}", release.join(file).display()));
+    // The chart is as old as the polling source.
+    for release in releases_with("polling.dump")? {
+        let values = |file| configuration(&release, file).map(|path| format!("--values={}", path.display()));
+        let (defaults, fleet) = (values("values.yaml")?, values("fleet.yaml")?);
         let rendered = clients.helm(&["template", "test", CHART, &defaults, &fleet]).await?;
         for name in ["name: test-orders\n", "name: test-billing\n"] {
             let is_deployment =
