@@ -12,5 +12,6 @@
 
 mod gate;
 pub(super) mod marker;
+mod pace;
 pub(super) mod receipt_writer;
 pub(super) mod route_guard;

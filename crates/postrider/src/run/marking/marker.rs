@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use super::pace::{PAUSE, Pace};
 use super::receipt_writer::ReceiptWriter;
 use crate::config::{Config, Outbox, build};
 use crate::health::HealthState;
@@ -21,11 +22,23 @@ use crate::output::table::{count, escape_lines};
 use crate::run::reuse_or_connect;
 use crate::run::source::Session;
 
-/// The minimum pause between two passes.
-const PAUSE: Duration = Duration::from_secs(2);
+/// What the task has logged in this session, so that it does not repeat itself.
+#[derive(Default)]
+struct Logged {
+    /// The error of the latest pass.
+    error: Option<String>,
+    /// Whether the warnings about the configuration are logged.
+    has_warnings: bool,
+}
 
-/// A table without a key needs passes even if there is no receipt. While they mark nothing, their pause doubles up to this value.
-const IDLE_PAUSE_MAX: Duration = Duration::from_secs(300);
+impl Logged {
+    fn warn_if_new(&mut self, Unmarked { rows, error }: &Unmarked) {
+        if let Some(text) = error.as_ref().filter(|_| *error != self.error) {
+            warn!(rows, "delivered rows are not being marked as published, retrying: {}", escape_lines(text));
+        }
+        self.error.clone_from(error);
+    }
+}
 
 /// The marker of a relay, which the main loop shares with the running task. It does nothing if marking is off.
 pub(in crate::run) struct MarkerTask {
@@ -111,18 +124,13 @@ impl MarkerTask {
         let finished = || {
             health_state.read().relay.as_ref().map(|relay| relay.counters.published + relay.counters.unrouted)
         };
-        let (mut connection, mut last_error, mut has_warned) = (None, None, false);
-        let (mut finished_before, mut idle_pause, mut idle_until) = (None, PAUSE, Instant::now());
+        let (mut connection, mut pace, mut log) = (None, Pace::new(Instant::now()), Logged::default());
         loop {
-            let started = Instant::now();
-            let has_sent = std::mem::replace(&mut finished_before, finished()) != finished();
+            let is_due = pace.start(Instant::now(), finished());
             let attempt = async {
                 let admin = reuse_or_connect(connection.take(), server).await?;
                 let mut result = None;
-                if has_sent
-                    || started >= idle_until
-                    || self.marker().lock().await.has_work(&admin, target).await?
-                {
+                if is_due || self.marker().lock().await.has_work(&admin, target).await? {
                     self.keys.set(Some(marking::key_columns(&admin, &session_target).await?));
                     result = Some(self.pass(&admin, false).await?);
                 }
@@ -139,27 +147,12 @@ impl MarkerTask {
                     Pass { unmarked: self.after_failure(server, error.to_string()).await, ..Pass::default() }
                 }
             };
-            let Unmarked { rows, error } = pass.unmarked.clone();
-            if let Some(text) = error.as_ref().filter(|_| error != last_error) {
-                warn!(
-                    rows,
-                    "delivered rows are not being marked as published, retrying: {}",
-                    escape_lines(text)
-                );
-            }
-            last_error = error;
-            self.last_count.set(rows);
-            self.report(Some(pass.unmarked));
-            // A pass over a table without a key can be slow, and should not run continuously.
-            let pause = if pass.has_more { Duration::ZERO } else { PAUSE.max(started.elapsed()) };
-            idle_pause = if has_sent || pass.has_progressed || connection.is_none() {
-                PAUSE
-            } else {
-                IDLE_PAUSE_MAX.min(idle_pause * 2)
-            };
-            idle_until = started + idle_pause;
-            if let Some(admin) = connection.as_ref().filter(|_| !has_warned) {
-                has_warned = Box::pin(self.log_warnings(admin)).await.is_ok();
+            log.warn_if_new(&pass.unmarked);
+            self.last_count.set(pass.unmarked.rows);
+            self.report(Some(pass.unmarked.clone()));
+            let pause = pace.finish(Instant::now(), &pass, connection.is_none());
+            if let Some(admin) = connection.as_ref().filter(|_| !log.has_warnings) {
+                log.has_warnings = Box::pin(self.log_warnings(admin)).await.is_ok();
             }
             sleep(pause).await;
         }
