@@ -90,7 +90,15 @@ impl<'a> Session<'a> {
                 progress = session.socket.transfer() => session.on_io(progress),
                 _ = session.ticks.tick() => session.tick(),
             };
-            step.map_err(|lost| lost.outage)?;
+            if let Err(Lost { mut outage, .. }) = step {
+                if session.hit_channel_limit {
+                    outage.reason = format!(
+                        "{outage}; each relay needs {} channels, so lower rabbitmq.lanes or raise the broker's limit",
+                        settings.lanes
+                    );
+                }
+                return Err(outage);
+            }
         }
         Ok(session)
     }

@@ -33,6 +33,19 @@ async fn pipelined_aggregates_stay_in_order() -> Result<()> {
 mod extended {
     use super::*;
 
+    #[tokio::test]
+    async fn the_log_names_the_setting_that_exceeds_a_users_channel_limit() -> Result<()> {
+        let mut env = TestEnv::new("few channels").await?;
+        let (user, ctl) = (env.scope.named("user"), env.scope.ctl());
+        ctl.add_user(&user, "limited-secret").await?;
+        ctl.set_permissions(env.scope.vhost(), &user, [".*"; 3]).await?;
+        // The broker's count of channels lags, so only this limit is enforced reliably.
+        ctl.run(&["set_user_limits", &user, r#"{"max-channels": 0}"#]).await?;
+        env.set("rabbitmq.url", &env.scope.amqp_url_for(&user, "limited-secret"));
+        env.set("rabbitmq.exchange", "");
+        env.program.run()?.wait_log("lower rabbitmq.lanes", LIMIT).await.map(drop)
+    }
+
     /// Unlike `channel_max`, a user's limit is not announced. The broker closes the connection when it is exceeded.
     #[tokio::test]
     async fn a_users_channel_limit_turns_extra_lanes_off() -> Result<()> {
