@@ -221,6 +221,32 @@ tests:
               description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
+  - name: a relay works through a backlog
+    interval: 30s
+    input_series:
+      - {series: 'postrider_lag_seconds{slot="s"}', values: "0x9 90x3 0 90x10 0x20"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s"}', values: "0x9 4x3 0 4x10 0x20"}
+      # The broker does not confirm an event that was read at once, such as a replayed one.
+      - {series: 'postrider_lag_seconds{slot="stuck"}', values: "0+30x45"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="stuck"}', values: "0+30x45"}
+      # A relay catches up quickly after a restart.
+      - {series: 'postrider_lag_seconds{slot="restarted"}', values: "0x15 900 400 0x28"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="restarted"}', values: "0x15 1 1 0x28"}
+      # Timers and retries from the quarantine count in neither gauge, as if the database were idle.
+      - {series: 'postrider_lag_seconds{slot="idle"}', values: "0x45"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="idle"}', values: "0x45"}
+    alert_rule_test:
+      - {alertname: PostriderRelayBehind, eval_time: 7m, exp_alerts: []}
+      - alertname: PostriderRelayBehind
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: warning, slot: s}
+            exp_annotations:
+              summary: "The relay of slot s is 1m 26s behind the commits"
+              description: "The relay is working through a backlog, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
+              runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrelaybehind
+      - {alertname: PostriderRelayBehind, eval_time: 15m, exp_alerts: []}
+
   - name: a slot keeps more and more, until Postgres would end it
     interval: 1m
     input_series:

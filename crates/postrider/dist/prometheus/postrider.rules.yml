@@ -177,6 +177,22 @@ groups:
           description: "The broker has not confirmed the oldest outstanding event. Run postrider tail to see why it is retried."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
+      # The difference is the time that an event has waited before the relay read it. PostriderEventsLate covers the time after
+      # that. The ranges bridge the moments in which a relay that is behind has nothing in flight.
+      - alert: PostriderRelayBehind
+        expr: |
+          max by (cluster, namespace, job, database, slot) (
+            (max_over_time(postrider_lag_seconds[1m]) - max_over_time(postrider_oldest_unconfirmed_seconds[1m]) > 60)
+              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+          )
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is {{ $value | humanizeDuration }} behind the commits"
+          description: "The relay is working through a backlog, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
+          runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrelaybehind
+
       - alert: PostriderPollingBehind
         expr: |
           max by (cluster, namespace, job, database, slot) (

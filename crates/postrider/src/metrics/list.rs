@@ -81,7 +81,12 @@ declare_metrics! {
     OLDEST_UNCONFIRMED_SECONDS = gauge(
         "postrider_oldest_unconfirmed_seconds",
         &[],
-        "The age of the oldest transaction with an unconfirmed event; 0 when nothing is outstanding.",
+        "Time since the relay received the oldest transaction with an unconfirmed event; 0 when nothing is outstanding.",
+    );
+    LAG_SECONDS = gauge(
+        "postrider_lag_seconds",
+        &[],
+        "Time since the commit of the oldest outstanding or pending event, as in status; 0 when there is none.",
     );
     UNREPORTED_EVENTS = gauge(
         "postrider_unreported_events",

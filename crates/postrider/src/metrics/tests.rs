@@ -61,6 +61,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
         in_flight_bytes: 1300,
         quarantine_events: 9,
         oldest: Some(Duration::from_millis(1500)),
+        lag: Some(Duration::from_secs(90)),
         counters,
         ..sample::relay()
     };
@@ -100,6 +101,7 @@ fn metrics_reflect_the_relay_and_the_slot() {
         ("postrider_in_flight_events{slot=\"s\"}", "11"),
         ("postrider_in_flight_bytes{slot=\"s\"}", "1300"),
         ("postrider_oldest_unconfirmed_seconds{slot=\"s\"}", "1.5"),
+        ("postrider_lag_seconds{slot=\"s\"}", "90"),
         ("postrider_unreported_events{slot=\"s\"}", "6"),
         ("postrider_spilled_events{slot=\"s\"}", "20000"),
         ("postrider_spilled_bytes{slot=\"s\"}", "8388608"),

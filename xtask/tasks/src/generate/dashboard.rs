@@ -43,7 +43,7 @@ const ROWS: &[(&str, &[Panel])] = &[
             Panel(
                 "Age of the oldest outstanding event",
                 Unit::Seconds,
-                &["postrider_oldest_unconfirmed_seconds"],
+                &["postrider_lag_seconds", "postrider_oldest_unconfirmed_seconds"],
             ),
         ],
     ),

@@ -25,7 +25,9 @@ const LIMIT: Duration = Duration::from_secs(180);
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The alerts for which this command has no fault. promtool tests all of them.
-const TESTED_ELSEWHERE: [&str; 4] = [
+const TESTED_ELSEWHERE: [&str; 5] = [
+    // The relay catches up too quickly. The tests of monitoring check its gauge.
+    "PostriderRelayBehind",
     // It takes two hosts to have two databases with one address.
     "PostriderDeploymentAmbiguous",
     // The conformance suite raises it with each consumer loop.

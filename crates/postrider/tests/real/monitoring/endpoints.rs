@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::support::{LIMIT, RelayProcess, TestEnv, expect};
 
 /// Every metric that the relay exports, sorted.
-const METRICS: [&str; 37] = [
+const METRICS: [&str; 38] = [
     "postrider_canary_age_seconds",
     "postrider_canary_seconds",
     "postrider_delivery_seconds",
@@ -21,6 +21,7 @@ const METRICS: [&str; 37] = [
     "postrider_in_flight_bytes",
     "postrider_in_flight_events",
     "postrider_info",
+    "postrider_lag_seconds",
     "postrider_left_out_rows_total",
     "postrider_oldest_pending_seconds",
     "postrider_oldest_spilled_seconds",

@@ -3,6 +3,7 @@
 mod canary;
 mod endpoints;
 mod headline;
+mod lag;
 mod limiting_aggregate;
 mod secrets;
 mod status_page;

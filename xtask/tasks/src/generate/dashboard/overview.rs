@@ -25,12 +25,12 @@ pub(super) struct Stat {
 }
 
 pub(super) fn stats() -> [Stat; 5] {
-    let ages = "oldest_unconfirmed|oldest_spilled|oldest_pending|scheduled_late";
+    let ages = "lag|oldest_unconfirmed|oldest_spilled|oldest_pending|scheduled_late";
     [
         relays(),
         figure(
             "Oldest waiting event",
-            "The longest wait of an outstanding, spilled, pending or overdue event. Red from one minute.",
+            "The longest wait of an outstanding, spilled, pending or overdue event, since its commit or due time. Red from one minute.",
             Unit::Seconds,
             &format!(r#"max by ({RELAY}) ({{__name__=~"postrider_({ages})_seconds"}})"#),
             60,

@@ -9,7 +9,8 @@ const OVERVIEW: [&str; 5] = ["Relays", "Oldest waiting event", "Quarantine", "Ga
 const DEPLOYMENT: &str = "{database='shop', slot='s'}";
 
 /// The gauges that every relay has, with their values while all is well.
-const GAUGES: [(&str, &str); 10] = [
+const GAUGES: [(&str, &str); 11] = [
+    ("lag_seconds", "0"),
     ("oldest_unconfirmed_seconds", "0"),
     ("oldest_spilled_seconds", "0"),
     ("oldest_pending_seconds", "0"),
@@ -97,6 +98,7 @@ fn the_overview_is_green_only_if_all_is_well() {
         // A former active relay keeps the figures that it saw last.
         (&[("ready", &[]), ("standby", &[("gaps", "1"), ("slot_safe_bytes", "-1")])], "ready, 0, 0, 0, 0"),
         (&[("ready", &[("oldest_unconfirmed_seconds", "59")])], "ready, 59, 0, 0, 0"),
+        (&[("ready", &[("lag_seconds", "90"), ("oldest_unconfirmed_seconds", "4")])], "ready, 90!, 0, 0, 0"),
         (&[("ready", &[("oldest_spilled_seconds", "60")])], "ready, 60!, 0, 0, 0"),
         (&[("ready", &[("oldest_pending_seconds", "70")])], "ready, 70!, 0, 0, 0"),
         (&[("ready", &[("scheduled_late_seconds", "80")])], "ready, 80!, 0, 0, 0"),
