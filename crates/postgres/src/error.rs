@@ -124,7 +124,7 @@ impl Error {
         self.condition() == Some(Condition::SessionOver)
     }
 
-    /// Whether the walsender has failed with an internal error. If that is repeated, the slot can probably never continue.
+    /// Whether the walsender has failed with an internal error.
     #[doc(hidden)]
     pub fn is_decoding_failure(&self) -> bool {
         self.condition() == Some(Condition::Decoding)

@@ -54,10 +54,11 @@ pub use backfill::{
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;
+pub(crate) use proof::obstacle_to_recording;
 pub use proof::{SlotProof, prove_slot, record_skipped_events, require_no_repair};
 pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};
-pub use wal::diagnose::{check_decodable, undecodable_slot};
+pub use wal::diagnose::{UNDECODABLE_ADVICE, check_decodable};
 pub use wal::slot_stream::Replaced;
 pub use wal::streamed::definitions::{Obstacle, streaming_obstacle};
 pub use wal::streamed::statuses::have_transactions_ended;

@@ -171,7 +171,8 @@ fn slot_filling(target: &RelayTarget, inspection: &Inspection) -> Option<Finding
     })
 }
 
-/// Reports a slot that skips events or cannot be decoded. A slot that a relay is reading has been checked by that relay.
+/// Reports a slot that skips events or cannot be decoded. The finding is an error if a relay would wait. A slot that a relay is
+/// reading has been checked by that relay.
 pub(super) async fn decoding_finding(
     admin: &Admin,
     target: &RelayTarget,
@@ -179,7 +180,7 @@ pub(super) async fn decoding_finding(
 ) -> Option<Finding> {
     inspection.check(target).ok()?;
     if let Err(Error::Stop(problem)) = source::require_no_repair(admin, target).await {
-        return Some(Finding::nonfatal(*problem));
+        return Some(Finding::fatal(*problem));
     }
     if inspection.slot_holder().is_some()
         || source::unsendable_lock(admin, target.slot()).await.ok()?.is_some()
@@ -189,9 +190,23 @@ pub(super) async fn decoding_finding(
     if let Err(problem) = source::check_decodable(admin, target, inspection).await {
         return Some(Finding::fatal(problem));
     }
-    // Other findings report why a replication connection fails.
-    let problem = source::prove_slot(admin, target, inspection, None).await.ok()?.gap(target, inspection)?;
-    Some(Finding { cause: FindingCode::Gap, ..Finding::nonfatal(problem) })
+    let mut problem = match source::prove_slot(admin, target, inspection, None).await {
+        Ok(proof) => proof.gap(target, inspection)?,
+        Err(error @ Error::Outage(_)) if !error.is_too_many_connections() => {
+            let why = "a relay would repeat this check, and deliver nothing until it succeeds";
+            return Some(Finding::error(FindingCode::Gap, format!("failed to {error}"), why));
+        }
+        // Another session has just taken the slot, or another finding reports why a replication connection fails.
+        Err(_) => return None,
+    };
+    let finding = match source::obstacle_to_recording(admin, target, inspection).await {
+        Some(obstacle) => {
+            problem.why = format!("a relay would first have to {obstacle}; then {}", problem.why);
+            Finding::fatal(problem)
+        }
+        None => Finding::nonfatal(problem),
+    };
+    Some(Finding { cause: FindingCode::Gap, ..finding })
 }
 
 /// Formats a duration like `3 h 10 m`.

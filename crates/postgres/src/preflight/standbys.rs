@@ -11,6 +11,7 @@ use crate::sql::position::lsn;
 /// The SQL expression that produces [`StandbyFacts`]. Without `pg_read_all_stats`, the state of a walsender is null.
 pub(super) const STANDBYS: &str = "jsonb_build_object(
     'application_name', current_setting('application_name'),
+    'synchronizes_slots', current_setting('sync_replication_slots', true) is not distinct from 'on',
     'synchronous_names', current_setting('synchronous_standby_names'),
     'streaming', case when current_setting('synchronous_standby_names') <> '' and not pg_is_in_recovery() then array(
       select application_name from pg_stat_replication where application_name <> current_setting('application_name')
@@ -22,7 +23,7 @@ pub(super) const STANDBYS: &str = "jsonb_build_object(
         lower(translate(current_setting('synchronized_standby_slots', true), ' \"', '')), ',')) as n(name)
       left join pg_replication_slots s on s.slot_name = n.name and s.slot_type = 'physical'))";
 
-/// The state of `synchronous_standby_names` and `synchronized_standby_slots`.
+/// The state of `synchronous_standby_names`, `synchronized_standby_slots` and `sync_replication_slots`.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct StandbyFacts {
     application_name: String,
@@ -30,6 +31,8 @@ pub struct StandbyFacts {
     /// The names of the connected standbys. `None` if commits wait for none.
     streaming: Option<Vec<String>>,
     required_slots: Vec<RequiredSlot>,
+    #[serde(default)]
+    synchronizes_slots: bool,
 }
 
 /// A physical slot that must receive a commit before a failover slot may stream it.
@@ -64,9 +67,14 @@ impl StandbyFacts {
         Some(self.required_slots.iter().find(|slot| slot.received < Some(lsn))?.describe("lags behind"))
     }
 
-    /// Whether `synchronized_standby_slots` is set.
-    pub(crate) fn has_required_slots(&self) -> bool {
-        !self.required_slots.is_empty()
+    /// Whether a slot in `synchronized_standby_slots` has not received `lsn`, and has no standby that could receive it.
+    pub(crate) fn has_absent_standby_before(&self, lsn: Lsn) -> bool {
+        self.required_slots.iter().any(|slot| slot.active != Some(true) && slot.received < Some(lsn))
+    }
+
+    /// Whether `sync_replication_slots` is on, so that this server has synchronized the failover slots while it was a standby.
+    pub(crate) fn synchronizes_slots(&self) -> bool {
+        self.synchronizes_slots
     }
 
     /// Whether commits can wait for a synchronous standby.
@@ -179,7 +187,7 @@ mod tests {
             application_name: "postrider".to_owned(),
             synchronous_names: names.to_owned(),
             streaming: (!names.is_empty()).then(|| streaming.iter().map(|&name| name.to_owned()).collect()),
-            required_slots: Vec::new(),
+            ..StandbyFacts::default()
         }
     }
 

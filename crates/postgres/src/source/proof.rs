@@ -10,38 +10,38 @@
 //! After a promotion, only a proof avoids a gap. Otherwise only evidence of skipping causes one, because a server that
 //! refuses the check would get a gap at every start.
 
-use std::time::Duration;
+mod decision;
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use postrider_relay::Lsn;
 use tokio::time::{sleep, timeout};
 
 use super::failover::{is_recovery_locked, timeline_history};
-use super::peek::{Peek, Snapshot, Until, build_snapshot, peek};
+use super::peek::{BRIEF, End, Snapshot, Until, build_snapshot, peek};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate;
+use crate::connect::wire::WireError;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::preflight::checks::RECOVER;
 use crate::preflight::coverage::slot_gap::{SlotGap, is_missing_snapshot_recorded};
 use crate::preflight::inspect::Inspection;
 use crate::preflight::require_direct_connection;
 use crate::sql::target::RelayTarget;
+use decision::{Doubt, Extent, Facts, Peeked, Step, first_step, step_after};
 
 const CHECK: &str = "check where the slot starts decoding";
-const CHECK_COPY: &str = "check a copy of the slot, which needs a free replication slot";
+const CHECK_COPY: &str = "check a copy of the slot, which needs a free replication slot while a standby in \
+    synchronized_standby_slots is absent";
 const WAIT: &str = "wait until the slot decodes new transactions, which needs a free replication slot";
-/// The limit of a peek while nothing suggests that the slot skips events. A healthy slot needs a few milliseconds.
-const BRIEF: Duration = Duration::from_secs(3);
-/// Building a snapshot waits for open transactions, and may read all the WAL that the slot retains.
-const PATIENT: Duration = Duration::from_secs(3600);
+const AWAITS_SNAPSHOT: &str = "nothing is delivered until the server has built a snapshot, which requires open \
+    transactions to end (see pg_stat_activity and pg_prepared_xacts)";
 /// Each peek at an incomplete snapshot makes the server log its running transactions. This gives it time to flush that record.
 const PEEK_PAUSE: Duration = Duration::from_millis(250);
-/// When a wait for the snapshot is first logged, and how often that is repeated.
+/// When a wait is first logged, and how often that is repeated.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(10);
-/// The SQLSTATE classes of transient errors.
-const TRANSIENT_CLASSES: [&str; 5] = ["08", "40", "53", "55", "57"];
-/// The slot is in use, or no walsender is free. The stream could not start either.
-const BUSY: [&str; 2] = ["55006", "53300"];
 const NO_FREE_SLOT: &str = "53400";
 
 /// Whether a slot sends every transaction that has not been delivered.
@@ -83,47 +83,71 @@ pub async fn prove_slot(
     let is_promoted = inspection.is_promoted();
     if is_promoted {
         require_direct_connection(admin).await?;
-        // PostgreSQL keeps a slot that it has synchronized itself only if that has a consistent snapshot.
-        if inspection.slot.as_ref().is_some_and(|slot| slot.synced == Some(true)) {
-            return Ok(SlotProof::Proven);
-        }
-        if admin.version() < 16 && has_unread_timeline(admin, target, inspection).await? {
-            return Ok(unproven(
-                "no relay has read an earlier timeline, whose wal_level may have been too low",
-            ));
-        }
-    } else if inspection.slot_holder().is_some() {
-        return Ok(unproven("another session is reading it"));
     }
-
     // The record belongs to this slot only if the slot has passed the other checks.
     let record = inspection.record.as_ref().filter(|_| inspection.check(target).is_ok());
     let stored = record.and(inspection.stored_delivered_lsn());
     let delivered = known_delivered.max(stored).max(inspection.slot_position()).unwrap_or_default();
-    let is_suspect = |snapshot| is_promoted || snapshot == Snapshot::Incomplete;
-    let limit = |snapshot| if is_suspect(snapshot) { PATIENT } else { BRIEF };
-    // The snapshot is usually consistent at the first WAL record, so the remaining WAL need not be decoded here.
-    let mut peeked = peek(admin, target, inspection, Until::FirstRecord, limit(Snapshot::Unknown)).await;
-    if peeked.snapshot != Snapshot::Consistent && peeked.error.is_none() {
-        peeked = peek(admin, target, inspection, Until::Record(delivered), limit(peeked.snapshot)).await;
+    let facts = Facts {
+        is_promoted,
+        // The flag survives a promotion, and a copy of the slot's file inherits it.
+        is_synchronized: inspection.standbys.synchronizes_slots()
+            && inspection.slot.as_ref().is_some_and(|slot| slot.synced == Some(true)),
+        has_unread_timeline: is_promoted
+            && admin.version() < 16
+            && has_unread_timeline(admin, target, inspection).await?,
+        is_held: inspection.slot_holder().is_some(),
+        is_new: record.is_some_and(|record| restart_lsn(inspection) < Some(record.slot_lsn)),
+    };
+    let (mut step, mut error) = (first_step(facts), None);
+    loop {
+        let (extent, limit) = match step {
+            Step::PeekBriefly(extent) => (extent, Some(BRIEF)),
+            Step::PeekPatiently(extent) => (extent, None),
+            Step::Proven => return Ok(SlotProof::Proven),
+            Step::LacksSnapshot => return without_snapshot(admin, target, inspection).await,
+            Step::Unproven(doubt) => return Ok(SlotProof::Unproven(describe(doubt, error.as_ref()))),
+            Step::Retry => return Err(failure(admin, &error.expect("a retry follows an error"))),
+        };
+        let until =
+            if extent == Extent::FirstRecord { Until::FIRST_RECORD } else { Until::record(delivered) };
+        let peeking = peek(admin, target, inspection, until, limit);
+        let peeked = match limit {
+            Some(_) => peeking.await,
+            None => with_warning(peeking, &describe_slow_check(target, inspection, delivered)).await,
+        };
+        step = step_after(facts, Peeked { extent, snapshot: peeked.snapshot, end: peeked.end });
+        error = peeked.error;
     }
+}
 
-    // A new slot still starts where its creation did, and that has waited for the transactions that a late snapshot misses.
-    let is_new = !is_promoted && record.is_some_and(|record| restart_lsn(inspection) < Some(record.slot_lsn));
-    if peeked.snapshot == Snapshot::Consistent || (peeked.snapshot == Snapshot::LoadedLate && is_new) {
-        return Ok(SlotProof::Proven);
-    }
-    if peeked.snapshot == Snapshot::LoadedLate || peeked.ends_incomplete() {
-        return without_snapshot(admin, target, inspection).await;
-    }
-    let is_busy = peeked.sqlstate().is_some_and(|code| BUSY.contains(&code));
-    let must_repeat = is_busy || (is_suspect(peeked.snapshot) && has_transient_error(&peeked));
-    let what = if peeked.sqlstate() == Some(NO_FREE_SLOT) { CHECK_COPY } else { CHECK };
-    match peeked.error {
-        Some(error) if must_repeat => Err(sqlstate::replication(what, &error, &admin.0.server)),
-        Some(error) => Ok(SlotProof::Unproven(format!("its snapshot could not be checked: {error}"))),
-        None => Ok(unproven("the server has sent no notice about its snapshot")),
-    }
+fn describe(doubt: Doubt, error: Option<&WireError>) -> String {
+    let why = match doubt {
+        Doubt::UnreadTimeline => {
+            "no relay has read an earlier timeline, whose wal_level may have been too low"
+        }
+        Doubt::Held => "another session is reading it",
+        Doubt::NoNotice => "the server has sent no notice about its snapshot",
+        Doubt::PeekFailed => "its snapshot could not be checked",
+    };
+    error.map_or_else(|| why.to_owned(), |error| format!("{why}: {error}"))
+}
+
+fn describe_slow_check(target: &RelayTarget, inspection: &Inspection, delivered: Lsn) -> String {
+    let cause = if inspection.is_promoted() { "the server was promoted" } else { "it has none at its start" };
+    let work = inspection.standbys.lagging(delivered).unwrap_or_else(|| {
+        let bytes = delivered.0.saturating_sub(restart_lsn(inspection).unwrap_or(delivered).0);
+        format!("the server reads up to {} MB of WAL for that", bytes.div_ceil(1 << 20))
+    });
+    format!(
+        "checking the snapshot of the slot {}, because {cause}; nothing is delivered meanwhile, and {work}",
+        target.slot()
+    )
+}
+
+fn failure(admin: &Admin, error: &WireError) -> Error {
+    let needs_slot = matches!(error, WireError::Server { code, .. } if code == NO_FREE_SLOT);
+    sqlstate::replication(if needs_slot { CHECK_COPY } else { CHECK }, error, &admin.0.server)
 }
 
 /// Records the gap that `proof` calls for. Returns the description of that gap, if there is one.
@@ -135,15 +159,20 @@ pub async fn record_skipped_events(
 ) -> Result<Option<FatalProblem>, Error> {
     let Some(problem) = proof.gap(target, inspection) else { return Ok(None) };
     // A gap that ended earlier would not include everything that the slot skips.
-    tokio::select! {
-        result = timeout(PATIENT, wait_for_decoding(admin, target, inspection)) => {
-            result.map_err(|_| Error::outage(CHECK, "no answer in time"))??;
-        }
-        never = warn_while_waiting(&problem.what) => match never {},
-    }
+    let warning = format!("{}; {AWAITS_SNAPSHOT}", problem.what);
+    with_warning(wait_for_decoding(admin, target, inspection, None), &warning).await?;
     let start = restart_lsn(inspection).filter(|_| *proof == SlotProof::SkipsEvents);
     start.map_or(SlotGap::Unproven, SlotGap::MissingSnapshot).record(admin, target.slot()).await?;
     Ok(Some(problem))
+}
+
+/// Returns why [`record_skipped_events`] would have to wait for more than a few seconds, if it would. This changes nothing.
+pub(crate) async fn obstacle_to_recording(
+    admin: &Admin,
+    target: &RelayTarget,
+    inspection: &Inspection,
+) -> Option<Error> {
+    wait_for_decoding(admin, target, inspection, Some(BRIEF)).await.err()
 }
 
 /// Fails while another process repairs the slot. It may have found a gap that it has not recorded yet, and holds the slot
@@ -185,39 +214,38 @@ async fn without_snapshot(
     })
 }
 
-/// Waits until the slot decodes every transaction that begins from now on.
+/// Waits until the slot decodes every transaction that begins from now on, or until about `limit` has passed.
 async fn wait_for_decoding(
     admin: &Admin,
     target: &RelayTarget,
     inspection: &Inspection,
+    limit: Option<Duration>,
 ) -> Result<(), Error> {
-    loop {
-        let peeked = peek(admin, target, inspection, Until::Changes(1), PATIENT).await;
-        if peeked.ends_incomplete() {
-            sleep(PEEK_PAUSE).await;
-        } else if matches!(peeked.snapshot, Snapshot::Consistent | Snapshot::LoadedLate) {
-            return Ok(());
-        } else {
-            let built = build_snapshot(admin).await;
-            return built.map_err(|error| sqlstate::replication(WAIT, &error, &admin.0.server));
+    let started = Instant::now();
+    while limit.is_none_or(|limit| started.elapsed() < limit) {
+        let peeked = peek(admin, target, inspection, Until::changes(1), limit).await;
+        match (peeked.snapshot, peeked.end) {
+            (Snapshot::Consistent | Snapshot::LoadedLate, _) => return Ok(()),
+            (Snapshot::Incomplete, End::Reached | End::LockNotAvailable) => sleep(PEEK_PAUSE).await,
+            _ => {
+                let built = build_snapshot(admin, limit).await;
+                return built.map_err(|error| sqlstate::replication(WAIT, &error, &admin.0.server));
+            }
         }
     }
+    Err(Error::outage("wait until the slot decodes new transactions", AWAITS_SNAPSHOT))
 }
 
-async fn warn_while_waiting(problem: &str) -> std::convert::Infallible {
-    sleep(WARN_AFTER).await;
+/// Runs `work`, and logs `warning` periodically until it has finished.
+async fn with_warning<T>(work: impl Future<Output = T>, warning: &str) -> T {
+    let (mut work, mut pause) = (pin!(work), WARN_AFTER);
     loop {
-        tracing::warn!(
-            "{problem}; nothing is delivered until the server has built a snapshot, which requires open transactions \
-             to end (see pg_stat_activity and pg_prepared_xacts)"
-        );
-        sleep(WARN_EVERY).await;
+        match timeout(pause, &mut work).await {
+            Ok(result) => return result,
+            Err(_) => tracing::warn!("{warning}"),
+        }
+        pause = WARN_EVERY;
     }
-}
-
-/// A lost connection has no SQLSTATE, and is transient too.
-fn has_transient_error(peeked: &Peek) -> bool {
-    peeked.sqlstate().is_none_or(|code| TRANSIENT_CLASSES.iter().any(|class| code.starts_with(class)))
 }
 
 fn restart_lsn(inspection: &Inspection) -> Option<Lsn> {

@@ -1,7 +1,5 @@
 //! Finds out why a walsender has failed, and whether a new session can help.
 
-use std::time::Duration;
-
 use tokio::time::timeout;
 
 use crate::connect::admin::{Admin, QUERY_TIMEOUT};
@@ -12,7 +10,7 @@ use crate::preflight;
 use crate::preflight::inspect::Inspection;
 use crate::preflight::server_faults::Fault;
 use crate::preflight::source_kind::Source;
-use crate::source::peek::{Until, peek};
+use crate::source::peek::{BRIEF, Until, peek};
 use crate::source::wal::decode::OpenTransaction;
 use crate::source::wal::unsendable;
 use crate::sql::quote::quoted;
@@ -22,17 +20,14 @@ const INTERNAL_ERROR: &str = "XX000";
 /// This message is not translated. It usually means that a row exceeds 1 GiB as text.
 const FAILED_ALLOCATION: &str = "invalid memory alloc request size";
 const REPLACE_SLOT: [&str; 2] = ["postrider slot drop --yes", "postrider recover"];
-/// The limits of [`check_decodable`]. A relay that meets a failure has acknowledged nearly everything before it.
+/// The limit of [`check_decodable`]. A relay that meets a failure has acknowledged nearly everything before it.
 const CHECKED_CHANGES: u32 = 100_000;
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The problem of a slot at which the server keeps failing. `failure` completes the words "the server fails to".
-pub fn undecodable_slot(target: &RelayTarget, failure: &str) -> FatalProblem {
-    let what = format!("the slot {} cannot continue, because the server fails to {failure}", target.slot());
-    let why = "this is a fault of PostgreSQL, and a newer minor release may be able to read that WAL; otherwise the fix \
-        replaces the slot and sends what is still in the outbox";
-    FatalProblem::new(Reason::SlotLost, what, why).fixes(REPLACE_SLOT)
-}
+/// What to do if the server keeps failing with an internal error. PostgreSQL also reports faults that pass with that code, so
+/// the slot is left to an operator.
+pub const UNDECODABLE_ADVICE: &str = "the slot keeps its events, so first remove any cause that the message names, such as a \
+    full quota, or try a newer minor release of PostgreSQL; as a last resort, stop the relays and run `postrider slot drop \
+    --yes` and `postrider recover`, which loses logical messages and the undelivered events whose rows were deleted";
 
 /// Fails if the server has an internal error while it decodes the next transactions of a slot that nobody reads. The check has
 /// a time limit and ignores other errors, so passing it proves nothing.
@@ -45,14 +40,15 @@ pub async fn check_decodable(
     if !is_unused || !matches!(unsendable::unsendable_lock(admin, target.slot()).await, Ok(None)) {
         return Ok(());
     }
-    let peeked = peek(admin, target, inspection, Until::Changes(CHECKED_CHANGES), CHECK_TIMEOUT).await;
+    let peeked = peek(admin, target, inspection, Until::changes(CHECKED_CHANGES), Some(BRIEF)).await;
     let Some(error @ WireError::Server { code, message }) = &peeked.error else { return Ok(()) };
     let is_large_row =
         message.starts_with(FAILED_ALLOCATION) && inspection.server_fault() != Some(Fault::FailedAllocation);
     if code != INTERNAL_ERROR || is_large_row {
         return Ok(());
     }
-    Err(undecodable_slot(target, &Condition::Decoding.attach_to(error)))
+    let what = format!("the server fails to decode the slot {}: {error}", target.slot());
+    Err(FatalProblem::new(Reason::SlotLost, what, UNDECODABLE_ADVICE))
 }
 
 /// Classifies the end of a session by its SQLSTATE or, if that is ambiguous, by inspecting the server. `open`

@@ -138,7 +138,7 @@ findings! {
     "[`postrider recover`](recovery.md). If there has never been a slot, `postrider slot create`."
 29 SlotLost "slot_lost" "error" [FindingCode::Stop(Reason::SlotLost)]
     "The server has removed WAL that the slot still needed, or fails to decode it."
-    "[`postrider recover`](recovery.md). If decoding fails, `postrider slot drop --yes` and then `postrider recover`."
+    "[`postrider recover`](recovery.md). If decoding fails, see [the steps](recovery.md#wal-that-the-server-cannot-decode)."
 30 SlotKind "slot_kind" "error" [FindingCode::Stop(Reason::SlotKind)]
     "The slot is physical or temporary, uses another plugin, or belongs to another database. As a warning: a polling \
      relay has an unused slot."
@@ -158,7 +158,8 @@ findings! {
     "A backfill of existing rows was interrupted."
     "`postrider init --existing publish`"
 35 Gap "gap" "warning" [FindingCode::Gap]
-    "There is a [gap](recovery.md#gaps), the slot may skip events, or an outbox table has inheritance children."
+    "There is a [gap](recovery.md#gaps), the slot may skip events, or an outbox table has inheritance children. \
+     As an error: a relay would wait until it has checked the slot or recorded the gap."
     "`postrider recover`"
 36 SlotFilling "slot_filling" "warning" [FindingCode::SlotFilling]
     "The slot retains more than half of `max_slot_wal_keep_size`. With polling, an event has been pending for a minute."
@@ -186,7 +187,7 @@ findings! {
     "`fsync` or `full_page_writes` is off. As an error: one of Postrider's tables is unlogged."
     "`alter system set`, `alter table … set logged`"
 44 OpenTransaction "open_transaction" "warning" [FindingCode::OpenTransaction | FindingCode::Stop(Reason::OpenTransactions)]
-    "A writing transaction has been open for over a minute, which retains WAL. Or a repair of the slot is under way, and may wait for one."
+    "A writing transaction has been open for over a minute, which retains WAL. As an error: a repair of the slot is under way, and may wait for one."
     "Identify the session, then `select pg_terminate_backend`"
 45 PreparedTransaction "prepared_transaction" "warning" [FindingCode::PreparedTransaction]
     "A prepared transaction has been pending for over a minute, which retains WAL."

@@ -46,7 +46,7 @@ pub(crate) struct Driver {
 /// What the process knows and the server does not report.
 #[derive(Clone, Default)]
 struct DriverState {
-    /// A slot whose WAL turned out to be missing or undecodable, although `pg_replication_slots` may show it as valid.
+    /// A slot whose WAL turned out to be missing, although `pg_replication_slots` may show it as valid.
     unreadable: Option<(SlotStart, FatalProblem)>,
     /// The latest session was a polling one.
     has_polled: bool,

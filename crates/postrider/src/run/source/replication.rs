@@ -14,7 +14,6 @@ mod acknowledge;
 mod check;
 mod check_state;
 mod connect;
-mod decoding_failures;
 mod fallback;
 mod memory;
 mod phase;
@@ -28,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::Listed;
-use postrider_postgres::internal::source::undecodable_slot;
+use postrider_postgres::internal::source::UNDECODABLE_ADVICE;
 use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, Server};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
@@ -132,11 +131,10 @@ impl Replication {
     /// problem with the slot is fatal is for the recovery loop to decide.
     fn fail(&mut self, mut error: Error) -> SourceEvent {
         if error.is_decoding_failure() {
-            let (position, now) = (self.memory.delivered_lsn(), Instant::now());
             // The server may fail only while it streams large transactions.
-            self.memory.protocol.fall_back(now, Vec::new());
-            if self.memory.decoding_failures.count(position, now) {
-                error = undecodable_slot(&self.settings.target, &error.to_string()).into();
+            self.memory.protocol.fall_back(Instant::now(), Vec::new());
+            if self.memory.repeats_decoding_failure() {
+                error = Error::Outage(format!("{error}; {UNDECODABLE_ADVICE}"));
             }
         }
         match error {

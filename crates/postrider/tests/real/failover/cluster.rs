@@ -95,6 +95,19 @@ impl Cluster {
         standby.start_again().await
     }
 
+    /// Lets a standby synchronize the slot itself, and waits until its copy is permanent. For that, the slot must advance past the
+    /// standby's oldest snapshot.
+    pub(super) async fn synchronize_slot(&self, node: usize, relay: &Relay) -> Result<()> {
+        self.set(node, "sync_replication_slots", "on")?;
+        eventually("the slot to be synchronized", LIMIT, async || {
+            self.execute("select pg_log_standby_snapshot()").await?;
+            self.deliver(relay).await?;
+            let synced = "select from pg_replication_slots where synced and not temporary";
+            Ok(self.sql(node).await?.query_opt(synced, &[]).await?.map(drop))
+        })
+        .await
+    }
+
     /// Advances a standby's copy of the slot, as Patroni does periodically.
     pub(super) async fn advance_copy(&self, node: usize, to: PgLsn) -> Result<()> {
         self.wait_replayed(node).await?;

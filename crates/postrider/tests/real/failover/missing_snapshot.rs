@@ -47,7 +47,7 @@ async fn copy_with(test: &str, options: PostgresOptions) -> Result<(Cluster, Rel
 }
 
 /// Promotes the standby while the transaction is open and events are pending.
-async fn promote_during_a_transaction(test: &str) -> Result<Cluster> {
+pub(super) async fn promote_during_a_transaction(test: &str) -> Result<Cluster> {
     promote_with(test, PostgresOptions::default()).await
 }
 

@@ -5,6 +5,7 @@ mod auto_recovery;
 mod cluster;
 mod copies;
 mod fleet;
+mod healthy_slots;
 mod healthy_starts;
 mod missing_snapshot;
 mod promotion;

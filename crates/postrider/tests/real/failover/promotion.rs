@@ -164,17 +164,8 @@ mod extended {
     async fn a_switchover_and_back_continues_on_the_first_primarys_own_slot() -> Result<()> {
         let mut cluster = Cluster::with_standby("switchback", PostgresOptions::version(18)?).await?;
         let relay = cluster.start_relay().await?;
-        for node in [0, 1] {
-            cluster.set(node, "sync_replication_slots", "on")?;
-        }
-        // The copy becomes permanent once the slot has advanced past the standby's oldest snapshot.
-        testenv::eventually("the slot to be synchronized", LIMIT, async || {
-            cluster.execute("select pg_log_standby_snapshot()").await?;
-            cluster.deliver(&relay).await?;
-            let synced = "select from pg_replication_slots where synced and not temporary";
-            Ok(cluster.sql(1).await?.query_opt(synced, &[]).await?)
-        })
-        .await?;
+        cluster.set(0, "sync_replication_slots", "on")?;
+        cluster.synchronize_slot(1, &relay).await?;
         cluster.fail_over(1, Stop::Fast).await?;
         cluster.start_as_standby(0).await?;
         cluster.deliver(&relay).await?;

@@ -39,9 +39,12 @@ async fn the_relay_doctor_and_recover_name_the_way_past_an_internal_error() -> R
     cluster.write().await?;
     cluster.execute(&set_output("'enum_out'::regproc")).await?;
 
+    let mut relay = cluster.program().set("recover.auto", "true").run()?;
+    relay.wait_log(DROP, LIMIT).await?;
+    cluster.kill_relay(&mut relay).await?;
     let admin = cluster.admin();
-    for (program, command) in [(&cluster.program(), "run"), (&admin, "doctor"), (&admin, "recover")] {
-        let output = program.output(&[command]).await?;
+    for command in ["doctor", "recover"] {
+        let output = admin.output(&[command]).await?;
         assert!(output.code == Some(1) && output.to_string().contains(DROP), "{command}: {output}");
     }
     admin.expect(&["slot", "drop", "--yes"]).await?;

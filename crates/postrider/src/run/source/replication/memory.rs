@@ -4,7 +4,6 @@ use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
 
-use super::decoding_failures::DecodingFailures;
 use super::protocol_choice::ProtocolChoice;
 use crate::config::Config;
 
@@ -16,7 +15,8 @@ pub(super) struct Memory {
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
     checks_after_quarantine_job: u8,
     pub(super) protocol: ProtocolChoice,
-    pub(super) decoding_failures: DecodingFailures,
+    /// The delivered position when the server last failed to decode the WAL.
+    failed_at: Option<Lsn>,
     /// The coverage problems that have been logged, so that a new session does not repeat them.
     pub(super) coverage_warnings: Vec<String>,
     /// The same for the warning about `synchronous_standby_names`.
@@ -29,7 +29,7 @@ impl Memory {
             delivered: None,
             checks_after_quarantine_job: 0,
             protocol: ProtocolChoice::of(config),
-            decoding_failures: DecodingFailures::default(),
+            failed_at: None,
             coverage_warnings: Vec::new(),
             synchronous_warning: None,
         }
@@ -43,6 +43,12 @@ impl Memory {
 
     pub(super) fn delivered_lsn(&self) -> Lsn {
         self.delivered.as_ref().map_or(Lsn(0), |delivered| delivered.lsn)
+    }
+
+    /// Notes that the server has failed to decode the WAL. Returns whether nothing was delivered since it last did.
+    pub(super) fn repeats_decoding_failure(&mut self) -> bool {
+        let position = Some(self.delivered_lsn());
+        std::mem::replace(&mut self.failed_at, position) == position
     }
 
     pub(super) fn on_quarantine_job(&mut self) {

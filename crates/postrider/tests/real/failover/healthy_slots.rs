@@ -1,0 +1,203 @@
+//! The check of the slot neither stops a healthy slot nor leaves anything behind, and `doctor` agrees with the relay.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use testenv::{LIMIT, PostgresOptions, Stop};
+
+use super::cluster::Cluster;
+use super::missing_snapshot::{DECODER_WAITS, DENY_PEEK, promote_during_a_transaction};
+
+/// Takes all replication slots that are free.
+const FILL_SLOTS: &str = "select pg_create_physical_replication_slot('filler' || n)
+    from generate_series(1, current_setting('max_replication_slots')::int - (select count(*) from pg_replication_slots)) n";
+
+/// Makes every peek that reads up to a position stall at `stall_at` for longer than its time limit, as a batch job's WAL would.
+async fn slow_down_peeks(cluster: &Cluster, stall_at: &str) -> Result<()> {
+    let statements = format!(
+        "alter function pg_logical_slot_peek_binary_changes rename to original_peek;
+         create function pg_catalog.pg_logical_slot_peek_binary_changes(slot name, upto pg_lsn, changes int, variadic options text[])
+         returns setof bytea language plpgsql as $$ begin
+           if upto between '{stall_at}' and pg_current_wal_insert_lsn() + 1 then
+             perform original_peek(slot, '{stall_at}', changes, variadic options);
+             perform pg_sleep(3.2);
+           end if;
+           return query select data from original_peek(slot, upto, changes, variadic options);
+         end $$"
+    );
+    cluster.execute(&statements).await
+}
+
+async fn expect_doctor_to_fail(cluster: &Cluster, text: &str) -> Result<()> {
+    let output = cluster.program().output(&["doctor"]).await?;
+    let is_reported = |line: &str| line.starts_with("error") && line.contains("PR-035");
+    ensure!(output.code == Some(1) && output.stdout.lines().any(is_reported), "{output}");
+    cluster.expect_finding("PR-035", text).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_check_is_completed_and_a_new_slot_needs_none() -> Result<()> {
+    const SLOW: &str = "checking the snapshot of the slot";
+    let cluster = Cluster::single("slow_check", PostgresOptions::default()).await?;
+    let (admin, first, second) = (cluster.admin(), cluster.sql(0).await?, cluster.sql(0).await?);
+    admin.expect(&["slot", "drop", "--yes"]).await?;
+    admin.expect(&["slot", "forget", "--yes"]).await?;
+
+    // The table's lock is the slot's first WAL record, so a peek at that record gets no notice about the snapshot.
+    first.batch_execute("begin; create temporary table scratch ()").await?;
+    let overlap = async {
+        cluster.wait_until(0, DECODER_WAITS).await?;
+        second.batch_execute("begin; select pg_current_xact_id()").await?;
+        let stall_at: String =
+            second.query_one("select pg_current_wal_insert_lsn()::text", &[]).await?.get(0);
+        first.batch_execute("commit").await?;
+        cluster.wait_until(0, DECODER_WAITS).await?;
+        second.batch_execute("commit").await?;
+        Ok(stall_at)
+    };
+    let (_, stall_at) = tokio::try_join!(admin.expect(&["init"]), overlap)?;
+    slow_down_peeks(&cluster, &stall_at).await?;
+
+    // A slot that was created by hand is not known to be new.
+    let created_at = cluster.env.text("select slot_lsn::text from postrider.relay").await?;
+    cluster.execute("update postrider.relay set slot_lsn = '0/1'").await?;
+    let checked = admin.output(&["recover", "--dry-run"]).await?;
+    ensure!(checked.stdout.contains("is healthy") && checked.stderr.contains(SLOW), "{checked}");
+
+    cluster.execute(&format!("update postrider.relay set slot_lsn = '{created_at}'")).await?;
+    let relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    let log = relay.log_text();
+    ensure!(!log.contains(SLOW) && !log.contains("without proof"), "{log}");
+    cluster.verify(0.into()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_that_only_look_leave_no_spill_files() -> Result<()> {
+    let cluster = Cluster::single("spill_files", PostgresOptions::default()).await?;
+    cluster.set(0, "logical_decoding_work_mem", "64kB")?;
+    cluster
+        .execute("create type mood as enum ('ok'); alter table postrider.outbox add mood mood default 'ok'")
+        .await?;
+    let (batch, migration) = (cluster.sql(0).await?, cluster.sql(0).await?);
+    batch.batch_execute("begin; create table bulk as select generate_series(1, 5000)").await?;
+    cluster.write().await?;
+    // The decoder needs this catalog for the first event. Its wait ends with an error, as a peek that takes too long does.
+    migration.batch_execute("begin; lock table pg_enum").await?;
+
+    let folder = cluster.nodes[0].data_folder().join("pg_replslot").join(cluster.env.name());
+    for command in ["recover", "doctor"] {
+        cluster.execute("select pg_stat_reset_replication_slot(null)").await?;
+        cluster.admin().expect(&[command]).await?;
+        cluster.wait_until(0, "select spill_count > 0 from pg_stat_replication_slots").await?;
+        let files = std::fs::read_dir(&folder)?.map(|file| Ok(file?.file_name()));
+        assert_eq!(files.collect::<Result<Vec<_>>>()?, ["state"], "{command}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_fails_while_a_relay_would_wait_for_the_snapshot() -> Result<()> {
+    let cluster = promote_during_a_transaction("doctor_waits").await?;
+    expect_doctor_to_fail(&cluster, "open transactions").await?;
+
+    cluster.execute("commit prepared 'open'").await?;
+    cluster.execute(DENY_PEEK).await?;
+    cluster.execute(FILL_SLOTS).await?;
+    expect_doctor_to_fail(&cluster, "free replication slot").await?;
+
+    cluster.execute("select pg_drop_replication_slot('filler1')").await?;
+    cluster.program().expect(&["doctor"]).await?;
+    cluster.start_relay().await?.wait_log("recorded a gap", LIMIT).await.map(drop)
+}
+
+mod extended {
+    use std::os::unix::fs::MetadataExt as _;
+    use std::os::unix::process::CommandExt as _;
+    use std::process::Command;
+
+    use super::*;
+
+    /// Limits the size of the files that new sessions write. PostgreSQL reports that error as XX000, like a full quota.
+    fn limit_files(cluster: &Cluster, bytes: &str) -> Result<()> {
+        let postmaster = cluster.nodes[0].pid().expect("the server runs");
+        let limit = [format!("--pid={postmaster}"), format!("--fsize={bytes}:")];
+        let owner = std::fs::metadata(cluster.nodes[0].data_folder())?;
+        testenv::process::run(Command::new("prlimit").args(limit).uid(owner.uid()).gid(owner.gid()))
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
+        let mut cluster = Cluster::single("passing_error", PostgresOptions::default()).await?;
+        cluster.env.set("recover.auto", "true");
+        cluster.env.set("postgres.streaming", "false");
+        cluster.set(0, "logical_decoding_work_mem", "64kB")?;
+        let mut relay = cluster.start_relay().await?;
+        cluster.deliver(&relay).await?;
+        relay.terminate(LIMIT).await?;
+
+        // A spill file holds the changes of one WAL segment, and is larger than that. The WAL itself must remain writable.
+        let segment = "(select setting::int from pg_settings where name = 'wal_segment_size')";
+        cluster
+            .execute(&format!(
+                "create table bulk (); insert into bulk select from generate_series(1, {segment} / 40)"
+            ))
+            .await?;
+        cluster.write().await?;
+        cluster.execute("delete from postrider.outbox").await?;
+        limit_files(&cluster, &cluster.env.text(&format!("select {segment}::text")).await?)?;
+
+        let relay = cluster.program().run()?;
+        let warning = relay.wait_log("as a last resort", LIMIT).await?;
+        ensure!(warning.contains("File too large") && warning.contains("rows were deleted"), "{warning}");
+        // The fault lasts longer than any brief interruption.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        limit_files(&cluster, "unlimited")?;
+        cluster.deliver(&relay).await?;
+        cluster.verify(0.into()).await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_primary_that_is_promoted_again_needs_no_free_slot() -> Result<()> {
+        let mut cluster = Cluster::with_standby("no_free_slot", PostgresOptions::version(18)?).await?;
+        cluster.set(0, "synchronized_standby_slots", "node1")?;
+        cluster.execute(FILL_SLOTS).await?;
+        let relay = cluster.start_relay().await?;
+        cluster.deliver(&relay).await?;
+        // This saves the position of the standby's slot, which the crash would otherwise move back.
+        cluster.execute("checkpoint").await?;
+
+        cluster.nodes[1].stop(Stop::Fast).await?;
+        cluster.nodes[0].stop(Stop::Immediate).await?;
+        cluster.nodes[0].write("data/standby.signal", "")?;
+        cluster.nodes[0].start_again().await?;
+        cluster.promote(0).await?;
+        relay.wait_log("its slot skips no event", LIMIT).await?;
+        cluster.nodes[1].start_again().await?;
+        cluster.deliver(&relay).await?;
+        cluster.verify(0.into()).await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_copy_that_has_inherited_the_synced_flag_is_not_proven() -> Result<()> {
+        let mut cluster = Cluster::with_standby("inherited_flag", PostgresOptions::version(18)?).await?;
+        cluster.execute(DENY_PEEK).await?;
+        cluster.env.set("recover.auto", "true");
+        let relay = cluster.start_relay().await?;
+        cluster.synchronize_slot(1, &relay).await?;
+        cluster.fail_over(1, Stop::Fast).await?;
+        relay.wait_log("its slot skips no event", LIMIT).await?;
+
+        cluster.start_as_standby(0).await?;
+        let drop_slot = format!("select pg_drop_replication_slot('{}')", cluster.env.name());
+        cluster.sql(0).await?.batch_execute(&drop_slot).await?;
+        cluster.deliver(&relay).await?;
+        cluster.copy_slot(0).await?;
+        cluster.fail_over(0, Stop::Fast).await?;
+        cluster.wait_until(0, "select synced from pg_replication_slots where slot_type = 'logical'").await?;
+        relay.wait_log("its snapshot could not be checked", LIMIT).await?;
+        relay.wait_log("recovering automatically", LIMIT).await?;
+        cluster.deliver(&relay).await?;
+        cluster.verify_recovered().await.map(drop)
+    }
+}
