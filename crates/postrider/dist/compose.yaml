@@ -12,7 +12,8 @@
 # Programs on the host connect with these URLs:
 #   postgres://postgres:postgres@localhost/shop
 #   amqp://admin:admin@localhost/shop
-# docs/getting-started.md has a tutorial for these services.
+# docs/getting-started.md has a tutorial for these services. While you follow it, leave `--file` and its path out of
+# the commands in this comment, because that option overrides the tutorial's COMPOSE_FILE.
 #
 # To add Prometheus with the alert rules (http://localhost:9090/alerts) and Grafana (http://localhost:3000/d/postrider):
 #   docker compose --file crates/postrider/dist/compose.yaml --profile monitoring up --build
@@ -21,7 +22,8 @@
 #
 # `up` does not show the logs of the servers. To read one, replace `up --build` with `logs postgres`, for example.
 # If a local server already uses one of the ports, set POSTGRES_PORT, AMQP_PORT, MANAGEMENT_PORT, STATUS_PORT,
-# PROMETHEUS_PORT or GRAFANA_PORT to a free one, and use that in the URLs above.
+# PROMETHEUS_PORT or GRAFANA_PORT to a free one, and use that in the URLs above. Only the host's ports change, so
+# a command that runs in a container still uses the usual ones.
 # The passwords are examples, so all ports are published on localhost only.
 
 name: postrider
