@@ -103,7 +103,13 @@ async fn the_events_of_a_period_are_handled_again_once_and_in_order() -> Result<
     emit(&env, "'order', '2'", "unnumbered", "null", after).await?;
     emit(&env, "'order', '3'", "untouched", "1", before).await?;
     emit(&env, "'invoice', '4'", "unbound", "null", after).await?;
-    consume(urls(), "wrong", 5, 0).await?;
+    // The libraries escape both separators in the name of this aggregate.
+    env.execute(&format!(
+        r#"select postrider.emit('App\Order/v2', '5', 'changed', '"escaped"', aggregate_seq => 1,
+            occurred_at => '{after}', routing_key => 'order.changed')"#
+    ))
+    .await?;
+    consume(urls(), "wrong", 6, 0).await?;
 
     // These events wait in the queue ahead of the replay, which includes them too.
     emit(&env, "'order', '1'", "fourth", "4", after).await?;
@@ -112,12 +118,12 @@ async fn the_events_of_a_period_are_handled_again_once_and_in_order() -> Result<
     drain(&env.queue).await?;
     follow_procedure(&env, &reports).await?;
     assert_eq!(text(&sql, "select counter::text from report").await?, "2");
-    consume(urls(), "corrected", 5, 1).await?;
+    consume(urls(), "corrected", 6, 1).await?;
 
     let handled = "select string_agg(label, ' ' order by aggregate_id, number) from handled
         where version = 'corrected'";
-    assert_eq!(text(&sql, handled).await?, "second third fourth unnumbered next");
-    assert_eq!(text(&sql, "select counter::text from report").await?, "7");
+    assert_eq!(text(&sql, handled).await?, "second third fourth unnumbered next escaped");
+    assert_eq!(text(&sql, "select counter::text from report").await?, "8");
     env.expect_empty_queue().await.context("another consumer has received the replay")?;
     relay.expect_drain().await
 }
