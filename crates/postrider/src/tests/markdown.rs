@@ -74,13 +74,15 @@ fn links_point_to_existing_files_and_headings() {
 }
 
 #[test]
-fn readme_and_index_link_to_every_page() {
-    for list in ["../README.md", "SUMMARY.md"] {
-        let links = Page::read(&pages::path(list)).links;
-        let is_linked = |path: &Path| path.ends_with(list) || links.iter().any(|link| path.ends_with(link));
-        let missing: Vec<_> = entries(".").filter(|path| is_markdown(path) && !is_linked(path)).collect();
-        assert!(missing.is_empty(), "add to docs/{list}: {missing:#?}");
-    }
+fn every_page_is_within_two_links_of_the_readme() {
+    const INDEX: &str = "SUMMARY.md";
+    let readme = Page::read(&pages::path("../README.md"));
+    assert!(readme.links.contains(&format!("docs/{INDEX}")), "link to docs/{INDEX} in the README");
+
+    let links = Page::read(&pages::path(INDEX)).links;
+    let is_linked = |path: &Path| path.ends_with(INDEX) || links.iter().any(|link| path.ends_with(link));
+    let missing: Vec<_> = entries(".").filter(|path| is_markdown(path) && !is_linked(path)).collect();
+    assert!(missing.is_empty(), "add to docs/{INDEX}: {missing:#?}");
 }
 
 #[test]
