@@ -324,7 +324,8 @@ findings! {
 115 PartitionsMove "partitions_move" "warning"
     "A restart of RabbitMQ can move aggregates between [partitions](consumer-queues.md#partitions), because it does not \
      use Khepri. It is a note if the user may not read the feature flags."
-    "On RabbitMQ 4, run `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
+    "On RabbitMQ 4, [pause the relays](procedures.md#upgrading-or-restarting-rabbitmq) and run \
+     `rabbitmqctl enable_feature_flag --opt-in khepri_db`. Consumers that check sequence numbers need no change."
 118 UnreadTable "table_unread" "warning"
     "`init` has added a table that the running relay does not read, or polls with other settings."
     "Deploy a relay that lists the table, or [complete its removal](migration-tools.md#rolling-back) with `postrider init`."

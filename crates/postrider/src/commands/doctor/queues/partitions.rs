@@ -62,7 +62,7 @@ fn finding(exchanges: &str, uses_khepri: Option<bool>, major_version: u32) -> Op
         (Some(true), _) => None,
         (_, ..4) => Some(warning("Khepri is supported from RabbitMQ 4.0")),
         (Some(false), _) => Some(
-            warning("enabling Khepri cannot be undone")
+            warning("enabling Khepri cannot be undone, and a cluster can lose messages meanwhile, so stop the relays first")
                 .fix("rabbitmqctl enable_feature_flag --opt-in khepri_db"),
         ),
         (None, _) => {
