@@ -1,5 +1,7 @@
 //! The check of the slot neither stops a healthy slot nor leaves anything behind, and `doctor` agrees with the relay.
 
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -90,7 +92,7 @@ async fn commands_that_only_look_leave_no_spill_files() -> Result<()> {
         cluster.execute("select pg_stat_reset_replication_slot(null)").await?;
         cluster.admin().expect(&[command]).await?;
         cluster.wait_until(0, "select spill_count > 0 from pg_stat_replication_slots").await?;
-        let files = std::fs::read_dir(&folder)?.map(|file| Ok(file?.file_name()));
+        let files = fs::read_dir(&folder)?.map(|file| Ok(file?.file_name()));
         assert_eq!(files.collect::<Result<Vec<_>>>()?, ["state"], "{command}");
     }
     Ok(())
@@ -111,51 +113,37 @@ async fn doctor_fails_while_a_relay_would_wait_for_the_snapshot() -> Result<()> 
     cluster.start_relay().await?.wait_log("recorded a gap", LIMIT).await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
+    let mut cluster = Cluster::single("passing_error", PostgresOptions::default()).await?;
+    cluster.env.set("recover.auto", "true");
+    cluster.env.set("postgres.streaming", "false");
+    cluster.set(0, "logical_decoding_work_mem", "64kB")?;
+    let mut relay = cluster.start_relay().await?;
+    cluster.deliver(&relay).await?;
+    relay.terminate(LIMIT).await?;
+    cluster.execute("create table bulk as select generate_series(1, 5000)").await?;
+    cluster.write().await?;
+    cluster.execute("delete from postrider.outbox").await?;
+
+    // A loop of links keeps the server from writing a spill file. It reports that as XX000, like a full quota.
+    let data = cluster.nodes[0].data_folder();
+    let (folder, aside) = (data.join("pg_replslot").join(cluster.env.name()), data.join("aside"));
+    fs::rename(&folder, &aside)?;
+    symlink(&folder, &folder)?;
+    let relay = cluster.program().run()?;
+    let warning = relay.wait_log("as a last resort", LIMIT).await?;
+    ensure!(warning.contains("pg_replslot") && warning.contains("rows were deleted"), "{warning}");
+    // The fault lasts longer than a brief interruption.
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    fs::remove_file(&folder)?;
+    fs::rename(&aside, &folder)?;
+    cluster.deliver(&relay).await?;
+    cluster.verify(0.into()).await.map(drop)
+}
+
 mod extended {
-    use std::os::unix::fs::MetadataExt as _;
-    use std::os::unix::process::CommandExt as _;
-    use std::process::Command;
-
     use super::*;
-
-    /// Limits the size of the files that new sessions write. PostgreSQL reports that error as XX000, like a full quota.
-    fn limit_files(cluster: &Cluster, bytes: &str) -> Result<()> {
-        let postmaster = cluster.nodes[0].pid().expect("the server runs");
-        let limit = [format!("--pid={postmaster}"), format!("--fsize={bytes}:")];
-        let owner = std::fs::metadata(cluster.nodes[0].data_folder())?;
-        testenv::process::run(Command::new("prlimit").args(limit).uid(owner.uid()).gid(owner.gid()))
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
-        let mut cluster = Cluster::single("passing_error", PostgresOptions::default()).await?;
-        cluster.env.set("recover.auto", "true");
-        cluster.env.set("postgres.streaming", "false");
-        cluster.set(0, "logical_decoding_work_mem", "64kB")?;
-        let mut relay = cluster.start_relay().await?;
-        cluster.deliver(&relay).await?;
-        relay.terminate(LIMIT).await?;
-
-        // A spill file holds the changes of one WAL segment, and is larger than that. The WAL itself must remain writable.
-        let segment = "(select setting::int from pg_settings where name = 'wal_segment_size')";
-        cluster
-            .execute(&format!(
-                "create table bulk (); insert into bulk select from generate_series(1, {segment} / 40)"
-            ))
-            .await?;
-        cluster.write().await?;
-        cluster.execute("delete from postrider.outbox").await?;
-        limit_files(&cluster, &cluster.env.text(&format!("select {segment}::text")).await?)?;
-
-        let relay = cluster.program().run()?;
-        let warning = relay.wait_log("as a last resort", LIMIT).await?;
-        ensure!(warning.contains("File too large") && warning.contains("rows were deleted"), "{warning}");
-        // The fault lasts longer than any brief interruption.
-        tokio::time::sleep(Duration::from_secs(6)).await;
-        limit_files(&cluster, "unlimited")?;
-        cluster.deliver(&relay).await?;
-        cluster.verify(0.into()).await.map(drop)
-    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_primary_that_is_promoted_again_needs_no_free_slot() -> Result<()> {
