@@ -240,10 +240,10 @@ async fn wait_for_decoding(
 async fn with_warning<T>(work: impl Future<Output = T>, warning: &str) -> T {
     let (mut work, mut pause) = (pin!(work), WARN_AFTER);
     loop {
-        match timeout(pause, &mut work).await {
-            Ok(result) => return result,
-            Err(_) => tracing::warn!("{warning}"),
+        if let Ok(result) = timeout(pause, &mut work).await {
+            return result;
         }
+        tracing::warn!("{warning}");
         pause = WARN_EVERY;
     }
 }
