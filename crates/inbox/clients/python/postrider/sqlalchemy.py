@@ -230,8 +230,7 @@ def _ending_generators() -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        if frames.hold_generator(error):
-            frames.clear(error)
+        frames.release_generators(error)
         raise
 
 

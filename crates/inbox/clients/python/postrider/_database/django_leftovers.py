@@ -42,11 +42,13 @@ class Leftovers:
                 raise RuntimeError(_LEFT_OPEN)  # Django would not commit.
         except BaseException as error:
             self._is_in_doubt = self._server_cursors.are_open()
-            if len(connection.atomic_blocks) > depth or self._has_cursor() or frames.hold_generator(error):
-                with connection.execute_wrapper(self._run_cleanup):
-                    frames.clear(error)
-                    if len(connection.atomic_blocks) > depth:
-                        gc.collect()  # The generator may be part of a reference cycle.
+            with connection.execute_wrapper(self._run_cleanup):
+                if len(connection.atomic_blocks) > depth or self._has_cursor():
+                    frames.release_all(error)
+                else:
+                    frames.release_generators(error)
+                if len(connection.atomic_blocks) > depth:
+                    gc.collect()  # The generator may be part of a reference cycle.
             raise
 
     def need_new_connection(self) -> bool:

@@ -2,44 +2,67 @@
 
 A generator among them runs its cleanup when the garbage collector finds it. That can be on any thread, in the
 transaction of another message, and while the driver holds its lock. Error reporters show those variables, so
-an adapter releases them only if it has a reason.
+an adapter releases no more of them than it must.
 """
 
 from collections.abc import Iterator
 from contextlib import suppress
-from inspect import GEN_SUSPENDED, getgeneratorstate
+from dis import opname
+from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_OPTIMIZED, GEN_SUSPENDED, getgeneratorstate
 from traceback import walk_tb
 from types import FrameType, GeneratorType
-
-#: A plain SQL error can interrupt a generator of these packages, which needs no cleanup.
-_LIBRARIES = ("django.", "psycopg.", "sqlalchemy.")
+from weakref import WeakSet
 
 
-def hold_generator(error: BaseException) -> bool:
-    """Whether a variable of the application is a generator that has started and not finished."""
-    # isinstance() would evaluate a lazy proxy.
-    return any(
-        type(value) is GeneratorType and getgeneratorstate(value) == GEN_SUSPENDED
-        for frame in _frames_of(error)
-        if not str(frame.f_globals.get("__name__")).startswith(_LIBRARIES)
-        for value in list(frame.f_locals.values())
-    )
+def release_generators(error: BaseException) -> None:
+    """Clears the frames in which a variable is an unfinished generator, so that its cleanup runs now.
+
+    Another frame can refer to the same generator, for example in the `*args` of a decorator. While one
+    survives, the other frames are therefore cleared too, beginning with the innermost.
+    """
+    frames = list(_frames_of(error))
+    unfinished = WeakSet(it for frame in frames for it in _generators_in(frame))
+    for frame in sorted(reversed(frames), key=lambda it: not _generators_in(it)):
+        if unfinished:
+            _clear(frame)
 
 
-def clear(error: BaseException) -> None:
-    """Drops the variables. A generator that nothing else refers to runs its cleanup during this call."""
+def release_all(error: BaseException) -> None:
+    """Clears every frame. A generator that nothing else refers to runs its cleanup during this call."""
     for frame in _frames_of(error):
-        with suppress(RuntimeError):  # The frame is still running.
-            frame.clear()
-            # Before Python 3.13, this attribute is a copy of the variables. Reading it updates the copy.
-            _ = frame.f_locals
+        _clear(frame)
+
+
+def _generators_in(frame: FrameType) -> list[object]:
+    # isinstance() would evaluate a lazy proxy.
+    values = list(frame.f_locals.values())
+    return [it for it in values if type(it) is GeneratorType and getgeneratorstate(it) == GEN_SUSPENDED]
+
+
+def _clear(frame: FrameType) -> None:
+    with suppress(RuntimeError):  # The frame is still running.
+        frame.clear()
+        # Before Python 3.13, this attribute is a copy of the variables. Reading it updates the copy.
+        _ = frame.f_locals
 
 
 def _frames_of(error: BaseException) -> Iterator[FrameType]:
-    """The frames of an error and of those that have led to it."""
+    """The frames that may be cleared, of an error and of those that have led to it."""
     chain = [error]
     for link in chain:
-        yield from (frame for frame, _ in walk_tb(link.__traceback__))
+        yield from (frame for frame, _ in walk_tb(link.__traceback__) if _may_be_cleared(frame))
         for earlier in (link.__cause__, link.__context__):
             if earlier is not None and not any(earlier is it for it in chain):
                 chain.append(earlier)
+
+
+def _may_be_cleared(frame: FrameType) -> bool:
+    code = frame.f_code
+    if not code.co_flags & CO_OPTIMIZED:
+        return False  # This is no function. The variables of `eval` are in any mapping of the application.
+    # A task or generator that has caught the error lives on, and before Python 3.13, clearing would end it.
+    if code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
+        return False
+    # A generator that the error has ended can hold another. Python 3.10 waits just before its YIELD_FROM.
+    last, *following = (opname[it] for it in code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
+    return last != "YIELD_VALUE" and following != ["YIELD_FROM"]

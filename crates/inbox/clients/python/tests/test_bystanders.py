@@ -1,0 +1,160 @@
+"""The cleanup after a failed handler leaves the rest of the application alone. Needs DATABASE_URL."""
+
+import asyncio
+import gc
+import threading
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from concurrent.futures import Future
+from typing import Any, NoReturn, cast
+
+from sqlalchemy import create_engine
+from subjects import Subject
+from test_adapters import ENGINE_URL, message
+from test_commits import Quiet, stored_errors
+from test_failed_handlers import fail_holding, variables_after
+
+import postrider.django
+from postrider import testing
+
+
+def refuse() -> NoReturn:
+    raise LookupError("no such product")
+
+
+def validate() -> None:
+    """Fails as a serializer of Django REST framework does, in a loop over a generator of its own."""
+    fields = (name for name in ("product", "quantity"))
+    for _ in fields:
+        refuse()
+
+
+class Bystanders(Quiet):
+    def databases(self) -> list[object]:
+        engine = create_engine(ENGINE_URL)
+        self.addCleanup(engine.dispose)
+        return [postrider.django.Database(), engine]
+
+    def check_survival(self, ask: Callable[[], BaseException]) -> None:
+        """`ask` returns an error that a long-lived part of the application has caught."""
+
+        def with_cursor(_: object, database: Any) -> None:
+            cursor = database.cursor()
+            cursor.execute("select 1")
+            raise ask()
+
+        def with_generator(_: object, database: Any) -> None:
+            rows = (it for it in "ab")
+            next(rows)
+            raise RuntimeError("a bad row") from ask()
+
+        django, engine = self.databases()
+        for database, fail in [(django, with_cursor), (django, with_generator), (engine, with_generator)]:
+            # assertRaises would clear the frames itself.
+            self.assertTrue(variables_after(database, fail))
+            self.assertIsInstance(ask(), LookupError)
+
+    def test_a_task_that_has_handed_over_its_error_continues(self) -> None:
+        loop = asyncio.new_event_loop()
+        requests: asyncio.Queue[Future[BaseException] | None] = asyncio.Queue()
+
+        async def serve() -> None:
+            while answer := await requests.get():
+                try:
+                    refuse()
+                except LookupError as error:
+                    loop.call_soon(answer.set_result, error)  # The task is waiting again by then.
+
+        def ask() -> BaseException:
+            answer: Future[BaseException] = Future()
+            loop.call_soon_threadsafe(requests.put_nowait, answer)
+            return answer.result(10)
+
+        thread = threading.Thread(target=loop.run_until_complete, args=[serve()], daemon=True)
+        thread.start()
+        self.check_survival(ask)
+        loop.call_soon_threadsafe(requests.put_nowait, None)
+        thread.join()
+        loop.close()
+
+    def test_an_asynchronous_generator_continues(self) -> None:
+        async def serve() -> AsyncGenerator[BaseException, None]:
+            while True:
+                try:
+                    refuse()
+                except LookupError as error:
+                    yield error
+
+        loop, answers = asyncio.new_event_loop(), serve()
+        self.addCleanup(loop.close)
+        self.check_survival(lambda: loop.run_until_complete(anext(answers)))
+        loop.run_until_complete(answers.aclose())
+
+    def test_a_generator_continues(self) -> None:
+        def serve(delegates: bool) -> Iterator[BaseException]:
+            while True:
+                try:
+                    refuse()
+                except LookupError as error:
+                    if delegates:
+                        yield from [error]
+                    else:
+                        yield error
+
+        self.check_survival(serve(delegates=False).__next__)
+        self.check_survival(serve(delegates=True).__next__)
+
+    def test_the_generator_of_another_package_costs_the_handler_no_variables(self) -> None:
+        def fail(*_: object) -> None:
+            order = {"product": 7}
+            validate()
+            self.fail(order)
+
+        for database in self.databases():
+            self.assertIn("order", variables_after(database, fail))
+
+    def test_an_error_in_eval_with_another_mapping_is_reported_as_it_is(self) -> None:
+        class Names:
+            def __getitem__(self, name: str) -> int:
+                return 0
+
+        def fail(_: object) -> None:
+            eval("1 // quantity", {}, cast(Any, Names()))
+
+        for kind in ("django", "sqlalchemy"):
+            with self.subTest(kind), Subject(kind) as subject:
+                self.assertEqual(subject.process(then=fail), "deferred")
+                self.assertRegex(stored_errors(subject.consumer), "^ZeroDivisionError")
+
+    def check_cleanup(self, use: Callable[[Generator[None, None, None]], object]) -> None:
+        """The handler's own generator must have ended while its error is still alive."""
+        ended: list[object] = []
+
+        def rows() -> Generator[None, None, None]:
+            try:
+                yield
+            finally:
+                ended.append(True)
+
+        gc.disable()
+        self.addCleanup(gc.enable)
+        for database in self.databases():
+            ended.clear()
+            try:
+                testing.deliver(database, "c", message(), lambda *_: use(rows()))
+            except RuntimeError:
+                self.assertTrue(ended)
+            else:
+                self.fail("the handler has not failed")
+
+    def test_a_generator_that_has_passed_through_a_decorator_is_still_ended(self) -> None:
+        def decorated(*arguments: Any) -> None:
+            fail_holding(*arguments)
+
+        self.check_cleanup(decorated)
+
+    def test_a_generator_that_feeds_a_failed_one_is_still_ended(self) -> None:
+        def parse(rows: Iterator[None]) -> Iterator[None]:
+            yield next(rows)
+            raise RuntimeError("a bad row")
+
+        self.check_cleanup(lambda rows: list(parse(rows)))
