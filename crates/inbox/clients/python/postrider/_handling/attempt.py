@@ -121,7 +121,7 @@ class Attempt:
                 return record.claimed
         except Exception as error:
             is_outage = isinstance(error, DeadlineError | CrowdedError | UnknownOutcomeError)
-            if is_outage and not (record.failed_by_itself or record.was_ended or record.exit):
+            if is_outage and "outage" in record.excuses:
                 raise
             if record.failure is None:
                 match record.suspect:
@@ -132,10 +132,7 @@ class Attempt:
                     case "handler":
                         is_lost = errors.is_connection_error(error) and not isinstance(error, RolledBackError)
                         record.fail(first, error, "lost" if is_lost else "open")
-        if record.exit:
-            return [record.exit]
-        # A handler can give up because the loop is stopping.
-        if record.failure is None or (is_stopping() and not record.was_ended):
+        if record.failure is None or (is_stopping() and "shutdown" in record.excuses):
             return []
         if not record.failure_counts:
             self._split(record.failure[1].text, is_conflict=False)

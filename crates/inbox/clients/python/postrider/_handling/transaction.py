@@ -5,7 +5,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from psycopg import AsyncConnection, Connection
 
@@ -20,6 +20,13 @@ AnyHandler = Callable[[Message, Any], Awaitable[object]]
 
 #: Whether the library's transaction is still open after a failure, was ended by the handler, or was lost.
 State = Literal["open", "ended", "lost"]
+
+#: A circumstance in which a failure is not held against its message.
+Excuse = Literal[
+    "outage",  # The database has become unavailable.
+    "shutdown",  # The handler may have given up because the loop is stopping.
+    "batch",  # An earlier handler in the transaction may have caused the failure.
+]
 
 #: The SQLSTATEs for a missing cursor, a missing savepoint and a missing transaction.
 _GONE = ("34000", "3B001", "25P01")
@@ -44,16 +51,14 @@ class Record:
     suspect: Literal["database", "handler", "batch"] = "database"
     #: The job whose handler has failed, with its result.
     failure: tuple[Job, Result] | None = None
-    #: The handler has committed or rolled back. No outage or shutdown excuses that.
-    was_ended: bool = False
-    #: The handler has failed before the watchdog gave up its connection, so that is not the cause.
-    failed_by_itself: bool = False
+    #: What can still excuse a failure. Each fact about the failure can only remove from this.
+    excuses: set[Excuse] = field(default_factory=lambda: set(get_args(Excuse)))
     #: How many handlers have been called.
     handlers: int = 0
 
     def fail(self, job: Job, error: BaseException, state: State) -> None:
         """Classifies an error of the handler or the commit."""
-        text, self.was_ended = describe_failure(error), state == "ended"
+        text = describe_failure(error)
         if state == "ended":
             # Another attempt could repeat what the handler wrote outside the transaction.
             result = Result("poison", f"{_ENDED}: {text}", error)
@@ -64,20 +69,15 @@ class Record:
         else:
             result = Result("conflict" if errors.is_conflict(error) else "failed", text, error)
         self.failure = job, result
+        if state == "ended" or result.exit:
+            self.excuses.clear()  # The handler must not run again, and nothing may hide a request to exit.
+        elif result.kind == "conflict":
+            self.excuses.discard("batch")  # A conflict costs no attempt anyway.
 
     @property
     def failure_counts(self) -> bool:
-        """Whether the failure is the job's result. Otherwise an earlier handler may have caused it.
-
-        A handler that has ended the transaction must not run again, and a conflict costs no attempt anyway.
-        """
-        is_conflict = self.failure is not None and self.failure[1].kind == "conflict"
-        return self.handlers <= 1 or self.was_ended or is_conflict
-
-    @property
-    def exit(self) -> tuple[Job, Result] | None:
-        """The failure, if it also asks the program to exit. Nothing may then hide it."""
-        return self.failure if self.failure and self.failure[1].exit else None
+        """Whether the failure is the job's result. Otherwise an earlier handler may have caused it."""
+        return self.handlers <= 1 or "batch" not in self.excuses
 
 
 async def handle_all(
@@ -141,7 +141,8 @@ async def handle_all(
         if not blamed or claim.kind != "process":
             raise
         watch.has_failed_handler = True
-        record.failed_by_itself = in_handler and not watch.is_aborted
+        if in_handler and not watch.is_aborted:
+            record.excuses.discard("outage")  # It has failed before the watchdog gave up its connection.
         if record.failure is None:
             record.fail(job, error, "lost")  # This stands if the watchdog has to end the examination.
             record.fail(job, error, await _examine(watch, record.one_call, error))
