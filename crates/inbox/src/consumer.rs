@@ -35,6 +35,7 @@ mod handle;
 mod handle_error;
 mod handling;
 mod outcome;
+mod route;
 mod stop;
 mod telemetry;
 #[cfg(test)]

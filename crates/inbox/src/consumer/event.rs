@@ -7,6 +7,7 @@ use postrider_amqp::NOT_UTF8;
 use serde::Deserialize;
 
 use super::handle_error::HandleError;
+use super::route;
 use crate::outbox::NewEvent;
 
 /// A delivered message, with Postrider's standard fields extracted.
@@ -24,8 +25,8 @@ pub struct Event {
     pub aggregate_id: Option<String>,
     /// The event's number in its aggregate, from 1.
     pub aggregate_seq: Option<i64>,
-    /// The exchange to which the message was published. For a message from `postrider parked retry` or
-    /// `postrider replay --queue`, this and the routing key are the original ones.
+    /// The exchange to which the message was published. For a parked or replayed message that was sent
+    /// straight to the queue, this and the routing key are the original ones.
     pub exchange: String,
     /// The routing key with which it was published.
     pub routing_key: String,
@@ -59,11 +60,7 @@ impl Event {
             // Other publishers may send a numeric id.
             other => integer(other).map(|number| number.to_string()),
         };
-        // `parked retry` and `replay --queue` publish through the default exchange, and name the original route.
-        let original =
-            exchange.is_empty().then(|| text("postrider_exchange").zip(text("postrider_routing_key")));
-        let (exchange, routing_key) =
-            original.flatten().unwrap_or_else(|| (exchange.to_owned(), routing_key.to_owned()));
+        let (exchange, routing_key) = route::original(exchange, routing_key, &properties);
         Self {
             message_id: properties.message_id().as_ref().map(ToString::to_string).unwrap_or_default(),
             event_type: properties.kind().as_ref().map(ToString::to_string).unwrap_or_default(),

@@ -262,8 +262,8 @@ impl Project {
 
     /// Puts the shared tables of cases where the library's own tests look for them.
     pub(crate) fn with_tables(self) -> Result<Self> {
-        for table in ["tests/commits.json", "tests/decisions.json", "tests/urls.json", "tests/watchdog.json"]
-        {
+        for name in ["commits", "decisions", "routes", "urls", "watchdog"] {
+            let table = &format!("tests/{name}.json");
             self.write(
                 table,
                 fs::read(Path::new(CRATE).join(table)).with_context(|| format!("read {table}"))?,

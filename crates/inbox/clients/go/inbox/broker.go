@@ -99,10 +99,8 @@ func parkedCopy(j *job, consumer, queue string) amqp.Publishing {
 		"inbox_parked_attempts":      int32(rejection.Attempts),
 		"inbox_parked_first_failure": rejection.FirstFailedAt,
 		"inbox_parked_consumer":      consumer,
-		"inbox_parked_queue":         queue,
-		"inbox_parked_exchange":      j.message.Exchange,
-		"inbox_parked_routing_key":   j.message.RoutingKey,
 	})
+	maps.Copy(headers, j.message.routeHeaders(queue))
 	return amqp.Publishing{
 		Headers: headers, ContentType: d.ContentType, ContentEncoding: d.ContentEncoding,
 		DeliveryMode: amqp.Persistent, Priority: d.Priority, CorrelationId: d.CorrelationId, ReplyTo: d.ReplyTo,

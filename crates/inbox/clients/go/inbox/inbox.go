@@ -122,17 +122,6 @@ func (m Message) usableID() *string {
 	return &m.ID
 }
 
-// withOriginalRoute restores the exchange and the routing key of a message that `postrider parked retry` or
-// `postrider replay --queue` has sent through the default exchange.
-func (m Delivery) withOriginalRoute() Delivery {
-	exchange, hasExchange := m.Headers["postrider_exchange"].(string)
-	routingKey, hasRoutingKey := m.Headers["postrider_routing_key"].(string)
-	if m.Exchange == "" && hasExchange && hasRoutingKey {
-		m.Exchange, m.RoutingKey = exchange, routingKey
-	}
-	return m
-}
-
 func (m Message) hash() string {
 	sum := sha256.Sum256(m.Body)
 	return hex.EncodeToString(sum[:])

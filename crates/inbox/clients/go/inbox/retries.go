@@ -94,7 +94,7 @@ func (r *retries[T]) retry(ctx context.Context, t *taken, handler HandlerOf[T]) 
 	if err != nil {
 		t.defect = fmt.Errorf("%w: its stored properties cannot be read: %w", ErrPoison, err)
 	}
-	j := &job{message: m, taken: t, history: history{isRetry: true, losses: t.Attempt}}
+	j := &job{message: m.withOriginalRoute(), taken: t, history: history{isRetry: true, losses: t.Attempt}}
 	for ; ctx.Err() == nil; sleep(ctx, time.Until(j.due)) {
 		if j.alone() && !t.alone {
 			r.gate.leave(false)

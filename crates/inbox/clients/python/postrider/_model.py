@@ -39,19 +39,9 @@ class Message:
     app_id: str | None = None
 
 
-def with_original_route(message: Message) -> Message:
-    """Undoes the detour through the default exchange of `postrider parked retry` and `replay --queue`."""
-    if message.exchange:
-        return message
-    exchange, key = (message.headers.get(f"postrider_{name}") for name in ("exchange", "routing_key"))
-    if not isinstance(exchange, str) or not isinstance(key, str):
-        return message
-    return _changed(message, exchange=exchange, routing_key=key)
-
-
 def detached(message: Message) -> Message:
     """A copy that a handler can change without an effect on the original."""
-    return _changed(message, headers=_detached(message.headers), body=_detached(message.body))
+    return changed(message, headers=_detached(message.headers), body=_detached(message.body))
 
 
 def _detached(value: Any) -> Any:
@@ -64,11 +54,11 @@ def _detached(value: Any) -> Any:
     return bytearray(value) if isinstance(value, bytearray) else value
 
 
-def _changed(message: Message, **fields: object) -> Message:
+def changed(message: Message, **fields: object) -> Message:
     """Unlike `dataclasses.replace`, this works for a subclass that has its own constructor."""
-    changed = object.__new__(Message) if type(message) is Message else copy.copy(message)
-    vars(changed).update(vars(message), **fields)
-    return changed
+    result = object.__new__(Message) if type(message) is Message else copy.copy(message)
+    vars(result).update(vars(message), **fields)
+    return result
 
 
 def is_text(value: object) -> bool:

@@ -18,7 +18,8 @@ from ._handling.job import Job
 from ._handling.retries import Retries
 from ._handling.runner import Park, Runner
 from ._handling.transaction import AnyHandler
-from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
+from ._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from ._route import with_original_route
 from ._watchdog.runtime import Runtime, Work
 from ._watchdog.watch import Watch
 

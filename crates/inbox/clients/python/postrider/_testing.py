@@ -11,8 +11,9 @@ from uuid import UUID
 from ._database import errors
 from ._database.routing import on_primary
 from ._handling.job import Job
-from ._model import Message, Outcome, with_original_route
+from ._model import Message, Outcome
 from ._outbox import events
+from ._route import with_original_route
 
 RESET = """do $$ begin
     if to_regclass('postrider.outbox') is not null then

@@ -157,13 +157,14 @@ fn value_bytes(value: &AMQPValue) -> usize {
 }
 
 /// The headers added to a parked message.
-const PARKING_HEADERS: [&str; 8] = [
+const PARKING_HEADERS: [&str; 9] = [
     "inbox_parked_reason",
     "inbox_parked_error",
     "inbox_parked_attempts",
     "inbox_parked_first_failure",
     "inbox_parked_consumer",
     "inbox_parked_queue",
+    "inbox_parked_message_id",
     "inbox_parked_exchange",
     "inbox_parked_routing_key",
 ];
@@ -188,6 +189,7 @@ fn properties(settings: &Settings, consumer: &str, event: &Event, rejection: &Re
         AMQPValue::Timestamp(since),
         text(consumer),
         text(&settings.queue),
+        text(&event.message_id),
         text(&event.exchange),
         text(&event.routing_key),
     ];
@@ -205,6 +207,8 @@ fn truncate(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::consumer::handling::rejection::Reason;
 
@@ -257,6 +261,43 @@ mod tests {
         assert_eq!(parked, original.with_headers(headers));
     }
 
+    fn header(json: &Value) -> AMQPValue {
+        match json {
+            Value::Null => AMQPValue::Void,
+            Value::Bool(value) => AMQPValue::Boolean(*value),
+            Value::Number(number) => AMQPValue::LongLongInt(number.as_i64().unwrap()),
+            Value::String(text) => AMQPValue::LongString(text.as_str().into()),
+            Value::Array(items) => AMQPValue::FieldArray(items.iter().map(header).collect::<Vec<_>>().into()),
+            Value::Object(members) => {
+                let members = members.iter().map(|(name, value)| (name.as_str().into(), header(value)));
+                AMQPValue::FieldTable(members.collect::<BTreeMap<_, _>>().into())
+            }
+        }
+    }
+
+    #[test]
+    fn a_message_keeps_its_route() {
+        let cases: Vec<Value> = serde_json::from_str(include_str!("../../../tests/routes.json")).unwrap();
+        let rejection =
+            Rejection { reason: Reason::Poison, error: String::new(), attempts: 1, first_failed_at: None };
+        for case in cases {
+            let receive = |step: &str, exchange: &str, key: &str, properties| {
+                let event = Event::new(exchange, key, false, properties, Vec::new());
+                assert_eq!(json!([event.exchange, event.routing_key]), case["expect"], "{step}: {case}");
+                event
+            };
+            let headers = header(&case["headers"]).as_field_table().unwrap().clone();
+            let first = BasicProperties::default().with_message_id("E-1".into()).with_headers(headers);
+            let [exchange, key] = [0, 1].map(|at| case["delivered"][at].as_str().unwrap());
+            let mut event = receive("delivered", exchange, key, first.clone());
+            receive("deferred", &event.exchange, &event.routing_key, first);
+            for queue in ["reports", "elsewhere"] {
+                event =
+                    receive(queue, "", queue, properties(&Settings::new("reports"), "w", &event, &rejection));
+            }
+        }
+    }
+
     #[test]
     fn parking_headers_shrink_to_fit_the_frame() {
         let mut headers = FieldTable::default();
@@ -277,8 +318,8 @@ mod tests {
             let error = parked.inner().get("inbox_parked_error").cloned();
             (parked.inner().len(), error)
         };
-        assert_eq!(names(8192), (9, Some(AMQPValue::LongString("why ".repeat(250).into()))));
-        assert_eq!(names(5000), (9, Some(AMQPValue::LongString("".into()))));
+        assert_eq!(names(8192), (10, Some(AMQPValue::LongString("why ".repeat(250).into()))));
+        assert_eq!(names(5000), (10, Some(AMQPValue::LongString("".into()))));
         assert_eq!(names(4096), (1, None));
     }
 }

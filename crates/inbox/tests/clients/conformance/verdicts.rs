@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use testenv::LIMIT;
-use testenv::consumer::{Message, Value};
+use testenv::consumer::{Message, Value, publish};
 
 use super::failures;
 use crate::env::{TestEnv, message, text_header, typed};
@@ -33,6 +33,8 @@ pub(super) async fn messages_that_cannot_be_handled_are_parked(subject: Subject)
     a_parked_first_number_stays_the_baseline(&env).await?;
     env.reset().await?;
     a_resent_message_has_its_original_route(&env, &consumer).await?;
+    env.reset().await?;
+    a_shovelled_message_has_its_original_route(&env, &consumer).await?;
     env.reset().await?;
     failures::failures_are_retried_with_backoff_and_then_parked(&env).await?;
     env.reset().await?;
@@ -144,6 +146,23 @@ async fn a_resent_message_has_its_original_route(env: &TestEnv, consumer: &Consu
     assert_eq!(parked.text("inbox_parked_exchange"), Some("shop"));
     assert_eq!(parked.text("inbox_parked_routing_key"), Some("order.placed"));
     Ok(())
+}
+
+/// A shovel publishes a parked message through the default exchange, with the headers that it has.
+async fn a_shovelled_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
+    let key = env.scope.named("placed");
+    env.queue.bind("amq.direct", &key).await?;
+    publish(env.queue.url(), "amq.direct", &key, vec![typed("E-1", "poison")]).await?;
+    // The message is parked twice. Its new type then makes the handler print the route.
+    for event_type in ["poison", "echo"] {
+        let parked = env.expect_parked("E-1", "poison").await?;
+        // The test client cannot send every type of header that a broker adds.
+        let headers = parked.headers.into_iter().filter(|(name, _)| !name.starts_with("x-")).collect();
+        env.reset().await?;
+        env.send([Message { headers, ..typed("E-1", event_type) }]).await?;
+    }
+    consumer.wait_line(&format!("seen E-1 exchange=amq.direct routing_key={key} ")).await?;
+    env.expect_handled("E-1").await
 }
 
 fn numbered(id: &str, seq: Value) -> Message {

@@ -36,11 +36,12 @@ const ALWAYS_OMITTED: &[&str] = &[
 ];
 
 /// Java's tests are in the library's package and import nothing from it. These are the ones about its private classes.
-const PRIVATE_JAVA_TESTS: [&str; 6] = [
+const PRIVATE_JAVA_TESTS: [&str; 7] = [
     "/AcknowledgementsTest.java",
     "/DeadlinesTest.java",
     "/DecisionsTest.java",
     "/JudgeTest.java",
+    "/RoutesTest.java",
     "/StoredPropertiesTest.java",
     "/UrlsTest.java",
 ];

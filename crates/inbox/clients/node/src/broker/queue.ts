@@ -2,8 +2,8 @@
 
 import { readFileSync } from 'node:fs';
 import { type ChannelModel, type ConsumeMessage, connect } from 'amqplib';
-import { originalRoute } from '../handling/job';
 import { describe, type RejectedError } from '../model/errors';
+import { routeHeaders, withOriginalRoute } from '../model/route';
 import { within } from '../model/waiting';
 import type { Log } from '../telemetry/log';
 import { checkPartitions, exists, inspect, NOT_FOUND, prioritised, SET_PARTITIONS } from './partitions';
@@ -129,7 +129,14 @@ export class Queue {
     consumer: string,
     rejection: RejectedError,
   ): Promise<void> {
-    const { exchange, routingKey } = originalRoute(fields.exchange, properties.headers) ?? fields;
+    // The job's own message is of no use here, because the handler may have changed it.
+    const message = withOriginalRoute({
+      ...fields,
+      id: properties.messageId ?? '',
+      type: '',
+      headers: properties.headers ?? {},
+      body: content,
+    });
     const headers = {
       ...properties.headers,
       inbox_parked_reason: rejection.reason,
@@ -137,9 +144,7 @@ export class Queue {
       inbox_parked_attempts: { '!': 'int', value: rejection.attempts },
       inbox_parked_first_failure: { '!': 'timestamp', value: Math.floor(+rejection.firstFailedAt / 1000) },
       inbox_parked_consumer: consumer,
-      inbox_parked_queue: this.name,
-      inbox_parked_exchange: exchange,
-      inbox_parked_routing_key: routingKey,
+      ...routeHeaders(message, this.name),
       // The copy must not be routed elsewhere, expire, or be refused for naming another user.
       CC: undefined,
     };

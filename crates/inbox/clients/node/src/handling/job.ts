@@ -2,6 +2,7 @@
 
 import type { RejectedError } from '../model/errors';
 import type { Delivered, Message, Outcome, Properties } from '../model/message';
+import { withOriginalRoute } from '../model/route';
 import { History, type Step } from './policy';
 import { encodeProperties } from './properties';
 import { asRejection, type Result } from './result';
@@ -16,20 +17,6 @@ export interface Taken {
   seq: string | null;
   /** Why the stored message cannot be read, if that is so. */
   defect?: string;
-}
-
-/** Completes a message, and restores the route of one that an operator has sent through the default exchange. */
-function asDelivered(message: Message & Properties): Delivered {
-  const delivered = { ...message, type: message.type ?? '', headers: message.headers ?? {} };
-  return Object.assign(delivered, originalRoute(message.exchange, delivered.headers));
-}
-
-export function originalRoute(
-  exchange: string | undefined,
-  { postrider_exchange: original, postrider_routing_key: routingKey }: Record<string, unknown> = {},
-): { exchange: string; routingKey: string } | undefined {
-  const isResent = !exchange && typeof original === 'string' && typeof routingKey === 'string';
-  return isResent ? { exchange: original, routingKey } : undefined;
 }
 
 /** A delivered or deferred message. Times are those of `performance.now`. */
@@ -66,7 +53,11 @@ export class Job {
     message: Message & Properties,
     readonly taken?: Taken,
   ) {
-    this.message = asDelivered(message);
+    this.message = withOriginalRoute({
+      ...message,
+      type: message.type ?? '',
+      headers: message.headers ?? {},
+    });
     this.history = new History(taken !== undefined);
     this.history.losses = Number(taken?.attempt ?? 0);
   }

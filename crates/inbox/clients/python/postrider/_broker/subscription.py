@@ -18,7 +18,8 @@ from pika.spec import NOT_FOUND, PRECONDITION_FAILED, Basic, BasicProperties
 
 from .._handling import properties as stored_properties
 from .._handling.job import Job
-from .._model import Message, describe, with_original_route
+from .._model import Message, describe
+from .._route import route_headers, with_original_route
 from .._telemetry.log import log
 from .._telemetry.status import SUBSCRIPTION, Status
 from .acknowledgements import LONGEST_WAIT, Acknowledgements
@@ -84,9 +85,7 @@ class Queue:
             "inbox_parked_attempts": rejection.attempts,
             "inbox_parked_first_failure": rejection.first_failed_at,
             "inbox_parked_consumer": consumer,
-            "inbox_parked_queue": self.name,
-            "inbox_parked_exchange": message.exchange,
-            "inbox_parked_routing_key": message.routing_key,
+            **route_headers(message, self.name),
         }
         # The copy must not be routed elsewhere, expire, or be refused for naming another user.
         headers.pop("CC", None)

@@ -6,6 +6,7 @@ from datetime import timedelta
 
 from .._database import sql
 from .._model import Inbox, Message, describe_failure, is_text
+from .._route import with_original_route
 from .._watchdog.calls import Calls
 from . import properties as stored_properties
 from .job import Job, Taken
@@ -52,9 +53,8 @@ class Deferrals(Store):
             return str(verdict)
         taken = Taken(*details)
         try:
-            return Job(
-                stored_properties.decode(message_id, b64decode(properties), b64decode(body)), taken=taken
-            )
+            message = stored_properties.decode(message_id, b64decode(properties), b64decode(body))
+            return Job(with_original_route(message), taken=taken)
         except Exception as error:
             defect = f"the stored properties cannot be read: {describe_failure(error)}"
             return Job(Message(message_id, b64decode(body)), taken=taken._replace(defect=defect))

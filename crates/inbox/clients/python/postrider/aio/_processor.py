@@ -13,7 +13,8 @@ from .._handling.deferrals import Deferrals
 from .._handling.job import Job
 from .._handling.retries import Retries
 from .._handling.runner import Runner
-from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox, with_original_route
+from .._model import Inbox, Limits, Message, OnOutcome, Outcome, as_inbox
+from .._route import with_original_route
 from .._watchdog.runtime import Runtime, Work
 from .._watchdog.watch import Watch
 from ._database import Pool

@@ -68,9 +68,7 @@ final class Broker {
         headers.put("inbox_parked_attempts", rejection.attempts());
         headers.put("inbox_parked_first_failure", Date.from(rejection.firstFailedAt()));
         headers.put("inbox_parked_consumer", consumer);
-        headers.put("inbox_parked_queue", queue);
-        headers.put("inbox_parked_exchange", job.message.envelope().getExchange());
-        headers.put("inbox_parked_routing_key", job.message.envelope().getRoutingKey());
+        headers.putAll(Route.headers(job.message, queue));
         // The copy must not be routed elsewhere, expire, or be refused for naming another user.
         headers.remove("CC");
         var copy = properties.builder().headers(headers).expiration(null).userId(null).deliveryMode(2).build();

@@ -43,7 +43,7 @@ final class Job {
     }
 
     Job(Message message, Delivery delivery, Deferrals.Taken taken) {
-        this.message = message.withOriginalRoute();
+        this.message = Route.restore(message);
         this.delivery = delivery;
         this.taken = taken;
         this.history = new Policy.History(taken != null);

@@ -81,18 +81,6 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
         return new Message(properties.getMessageId(), type, headers, body, properties, envelope);
     }
 
-    /** Restores the exchange and routing key of a message that an operator has sent straight to the queue. */
-    Message withOriginalRoute() {
-        var envelope = envelope();
-        var exchange = headers.get("postrider_exchange");
-        var key = headers.get("postrider_routing_key");
-        if (!"".equals(envelope.getExchange()) || !isText(exchange) || !isText(key)) {
-            return this;
-        }
-        return new Message(id, type, headers, body, properties(),
-                new Envelope(envelope.getDeliveryTag(), redelivered(), exchange.toString(), key.toString()));
-    }
-
     /** The aggregate's name in the inbox, or null if a header is missing. */
     String aggregate() {
         var kind = headers.get("aggregate_type");
@@ -100,10 +88,6 @@ public record Message(String id, String type, Map<String, Object> headers, byte[
         // Escaping keeps ("a/b", "c") apart from ("a", "b/c"). All Postrider libraries build the same name.
         return kind == null || key == null ? null
                 : text(kind).replace("\\", "\\\\").replace("/", "\\/") + "/" + text(key);
-    }
-
-    private static boolean isText(Object header) {
-        return header instanceof String || header instanceof LongString;
     }
 
     private static String text(Object header) {
