@@ -6,7 +6,7 @@
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
-use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
 use postrider_amqp::NOT_UTF8;
 use postrider_relay::HeaderValue;
 
@@ -156,8 +156,19 @@ impl ParkedMessage {
         let exchange = self.text("inbox_parked_exchange").or_else(|| self.death("exchange"))?;
         let routing_key = self.text("inbox_parked_routing_key").or_else(|| self.death("routing-keys"))?;
         // If the message has been sent back before, its last delivery came through the default exchange.
-        let earlier = self.text(EXCHANGE).zip(self.text(ROUTING_KEY)).filter(|_| exchange.is_empty());
+        let resent = self.text(EXCHANGE).zip(self.text(ROUTING_KEY));
+        let earlier = resent.or_else(|| self.route_into(&routing_key)).filter(|_| exchange.is_empty());
         Some(earlier.unwrap_or((exchange, routing_key)))
+    }
+
+    /// The exchange and routing key by which the message had reached `queue` before the broker dead-lettered it.
+    fn route_into(&self, queue: &str) -> Option<(String, String)> {
+        self.deaths().filter(|death| death_field(death, "queue").as_deref() == Some(queue)).find_map(
+            |death| {
+                let exchange = death_field(death, "exchange").filter(|exchange| !exchange.is_empty());
+                exchange.zip(death_field(death, "routing-keys"))
+            },
+        )
     }
 
     /// The route that a consumer would no longer see if the message were sent to `way`.
@@ -222,15 +233,15 @@ impl ParkedMessage {
         headers.into()
     }
 
-    /// Reads a field of the latest entry in `x-death`, where the broker records each dead-lettering. Of a list,
-    /// it returns the first element.
+    /// The entries of `x-death`, where the broker records each dead-lettering. The latest comes first.
+    fn deaths(&self) -> impl Iterator<Item = &FieldTable> {
+        let entries = self.header("x-death").and_then(AMQPValue::as_array);
+        entries.into_iter().flat_map(FieldArray::as_slice).filter_map(AMQPValue::as_field_table)
+    }
+
+    /// Reads a field of the latest entry in `x-death`.
     fn death(&self, field: &str) -> Option<String> {
-        let latest = self.header("x-death")?.as_array()?.as_slice().first()?.as_field_table()?;
-        let value = match latest.inner().get(field)? {
-            AMQPValue::FieldArray(values) => values.as_slice().first()?,
-            value => value,
-        };
-        Some(String::from_utf8_lossy(value.as_long_string()?.as_bytes()).into_owned())
+        death_field(self.deaths().next()?, field)
     }
 
     fn header(&self, name: &str) -> Option<&AMQPValue> {
@@ -250,6 +261,15 @@ impl ParkedMessage {
             HeaderValue::Text(_) | HeaderValue::Bool(_) => None,
         }
     }
+}
+
+/// Reads a field of an entry in `x-death`. Of a list, it returns the first element.
+fn death_field(death: &FieldTable, field: &str) -> Option<String> {
+    let value = match death.inner().get(field)? {
+        AMQPValue::FieldArray(values) => values.as_slice().first()?,
+        value => value,
+    };
+    Some(String::from_utf8_lossy(value.as_long_string()?.as_bytes()).into_owned())
 }
 
 fn header_value(value: &AMQPValue) -> HeaderValue {
@@ -341,6 +361,26 @@ mod tests {
             headers.insert(text(name), value.clone());
         }
         assert_eq!(parked(&original).properties_for(&way), full().with_headers(headers));
+    }
+
+    #[test]
+    fn a_message_that_is_dead_lettered_again_after_a_shovel_keeps_its_route() {
+        let death = |queue: &str, exchange: &str, key: &str| {
+            let mut entry = FieldTable::default();
+            entry.insert(text("queue"), AMQPValue::LongString(queue.into()));
+            entry.insert(text("exchange"), AMQPValue::LongString(exchange.into()));
+            let keys = vec![AMQPValue::LongString(key.into())];
+            entry.insert(text("routing-keys"), AMQPValue::FieldArray(keys.into()));
+            AMQPValue::FieldTable(entry)
+        };
+        for (earlier_queue, exchange, key) in [("orders", "shop", "order.placed"), ("delay", "", "orders")] {
+            let deaths = vec![death("orders", "", "orders"), death(earlier_queue, "shop", "order.placed")];
+            let mut headers = FieldTable::default();
+            headers.insert(text("x-death"), AMQPValue::FieldArray(deaths.into()));
+            let message = ParkedMessage { properties: full().with_headers(headers), ..parked(&[]) };
+            let (exchange, routing_key) = (exchange.to_owned(), key.to_owned());
+            assert_eq!(message.exchange(), Some(SendBackTo::Exchange { exchange, routing_key }));
+        }
     }
 
     #[test]
