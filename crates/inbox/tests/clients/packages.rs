@@ -104,6 +104,16 @@ async fn java() -> Result<()> {
     check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
 }
 
+/// The library's own tests do this with Agroal alone, whose connections go silent once.
+#[tokio::test]
+async fn several_java_pools_get_every_connection_back() -> Result<()> {
+    let project = Project::of_library(Language::Java).await?;
+    let tests = r#"cd "$CLIENTS/java"
+        mvn -q -B test -Dtest=PoolsTest -Dpools=HikariCP,Agroal,DBCP -Dsilences=4"#;
+    let _maven = Language::Java.lock().await;
+    run_with_database(project.shell(tests)).await.map(drop)
+}
+
 /// Git for Windows writes the target of a symbolic link into a plain file.
 #[tokio::test]
 async fn java_packages_the_sql_files_of_a_clone_without_links() -> Result<()> {

@@ -197,7 +197,7 @@ final class Calls {
         boolean isOwn = transactions instanceof Pool && database instanceof PGConnection;
         if (!isOwn && watchdog.distrustsConnections() && !database.isValid(VALIDATION_SECONDS)) {
             watchdog.distrustConnections();
-            Watch.closeSocket(database);
+            watch.closeSocket();
             throw new Silence("a connection from the pool does not answer");
         }
         try {
@@ -206,7 +206,7 @@ final class Calls {
         } catch (SQLException error) {
             boolean isFirst = watch.phase() == Phase.STARTING || watch.isHeartbeat;
             if (isFirst && Query.sqlState(error).matches(STANDBY)) {
-                Watch.closeSocket(database);
+                watch.closeSocket();
                 discardIdleConnections();
             }
             throw error;

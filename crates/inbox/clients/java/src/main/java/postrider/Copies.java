@@ -23,7 +23,8 @@ final class Copies {
 
     /** Closes the connection if it has such a COPY, and returns whether it did. It sends no statement. */
     static boolean closeIfLeftOpen(Connection database) {
-        var copy = operation(database);
+        var driver = WatchedConnection.driverOf(database);
+        var copy = operation(driver);
         for (int look = 0; look < LOOKS; look++) {
             // This waits while another thread is reading or writing.
             if (copy == null || !copy.isActive()) {
@@ -31,7 +32,7 @@ final class Copies {
             }
             LockSupport.parkNanos(PAUSE_NANOS);
         }
-        Watch.closeSocket(database);
+        new WatchedConnection(database, driver).closeSocket();
         try {
             copy.cancelCopy(); // Even if this fails, it wakes a thread that is waiting behind the COPY.
         } catch (SQLException closed) {
@@ -40,14 +41,13 @@ final class Copies {
         return true;
     }
 
-    private static CopyOperation operation(Connection database) {
-        if (OPERATION == null) {
+    private static CopyOperation operation(BaseConnection driver) {
+        if (OPERATION == null || driver == null) {
             return null;
         }
         try {
-            var driver = database.unwrap(BaseConnection.class).getQueryExecutor();
-            return OPERATION.get(driver) instanceof CopyOperation copy ? copy : null;
-        } catch (SQLException | IllegalAccessException | RuntimeException hidden) {
+            return OPERATION.get(driver.getQueryExecutor()) instanceof CopyOperation copy ? copy : null;
+        } catch (IllegalAccessException | RuntimeException hidden) {
             return null;
         }
     }

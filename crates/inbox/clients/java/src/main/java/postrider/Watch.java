@@ -1,6 +1,5 @@
 package postrider;
 
-import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
@@ -151,12 +150,9 @@ final class Watch {
         return current == null ? null : current.backendPid();
     }
 
-    static void closeSocket(Connection database) {
-        try {
-            database.abort(Runnable::run);
-        } catch (SQLException | RuntimeException error) {
-            System.getLogger("postrider").log(Level.DEBUG, "cannot abort the connection", error);
-        }
+    /** Lets the worker close the socket of the connection that it has attached. */
+    void closeSocket() {
+        watched.closeSocket();
     }
 
     private Duration limit(Duration deadline) {

@@ -1,8 +1,11 @@
 package postrider;
 
+import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import org.postgresql.core.BaseConnection;
 
 /**
@@ -18,10 +21,15 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
     /** Call this on the worker's thread. It sends no statement, but can wait for the pool. */
     static WatchedConnection behind(Connection database) throws SQLException {
         var handle = handleOf(database);
+        return new WatchedConnection(handle, driverOf(handle));
+    }
+
+    /** Returns null if a wrapper hides the driver's connection. */
+    static BaseConnection driverOf(Connection database) {
         try {
-            return new WatchedConnection(handle, handle.unwrap(BaseConnection.class));
+            return database.unwrap(BaseConnection.class);
         } catch (SQLException | RuntimeException hidden) {
-            return new WatchedConnection(handle, null);
+            return null;
         }
     }
 
@@ -41,11 +49,23 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
 
     /** Closes the socket, unless the pool may have lent the connection to someone else. */
     void abort() {
-        // This ends a statement that isClosed would wait for. JDBC lets a closed handle ignore the call.
-        // It has its own thread, because other wrappers make abort wait instead.
-        Background.THREADS.execute(() -> Watch.closeSocket(handle));
-        if (driver != null && !isClosed()) {
-            Watch.closeSocket(driver);
+        // A wrapper that does not answer is waiting for the running statement, so its connection has not gone back.
+        var isClosed = CompletableFuture.supplyAsync(this::isClosed, Background.THREADS)
+                .completeOnTimeout(false, 1, TimeUnit.SECONDS);
+        if (!isClosed.join()) {
+            closeSocket();
+        }
+    }
+
+    /**
+     * Aborts the driver's connection rather than the handle. Agroal ignores the {@code close} of a handle that has been
+     * aborted, and so would lose that place in the pool.
+     */
+    void closeSocket() {
+        try {
+            (driver == null ? handle : driver).abort(Runnable::run);
+        } catch (SQLException | RuntimeException error) {
+            System.getLogger("postrider").log(Level.DEBUG, "cannot abort the connection", error);
         }
     }
 
