@@ -7,6 +7,7 @@
 import type { Client } from 'pg';
 
 type Members = Record<PropertyKey, unknown>;
+type Work = (client: object) => unknown;
 
 /** A lent client answers this property with whether its handler has returned. */
 export const RETURNED = Symbol('returned');
@@ -51,13 +52,15 @@ export function guarded(client: object, isReturned: () => boolean, reason: strin
       const member = (target as Members)[name];
       if (typeof member !== 'function' || !SENDING.includes(name)) return member;
       return (...values: unknown[]) => {
-        if (!isReturned()) return member.apply(target, values);
-        const error = new Error(
-          `the transaction has ended: ${reason}, so its database connection can no longer be used`,
-        );
+        const callback = values.at(-1);
+        if (!isReturned()) {
+          if (name !== 'savepoint' || typeof callback !== 'function') return member.apply(target, values);
+          const start = (work: Work) => member.call(target, ...values.slice(0, -1), work);
+          return guardedSavepoint(start, callback as Work, isReturned, reason);
+        }
+        const error = refusal(reason);
         // Drizzle calls a method of this result, so nothing would handle a rejected promise.
         if (name === 'unsafe') throw error;
-        const callback = values.at(-1);
         if (name !== 'query' || typeof callback !== 'function') return Promise.reject(error);
         return process.nextTick(callback, error);
       };
@@ -65,7 +68,34 @@ export function guarded(client: object, isReturned: () => boolean, reason: strin
   });
 }
 
-/** A view of a Drizzle transaction. Its query builders and nested transactions all use its session's client. */
+/** Extends a guard to a nested transaction of Postgres.js, which gives `work` a client of its own. */
+function guardedSavepoint(
+  start: (work: Work) => Promise<unknown>,
+  work: Work,
+  isReturned: () => boolean,
+  reason: string,
+): Promise<unknown> {
+  return new Promise((resolve, reject) => {
+    start(async (client) => {
+      try {
+        const result = work(guarded(client, isReturned, reason));
+        return await (Array.isArray(result) ? Promise.all(result) : result); // The driver accepts both.
+      } finally {
+        if (isReturned()) {
+          reject(refusal(reason));
+          // If this function finished, the driver could send ROLLBACK TO in the transaction of another message.
+          await new Promise(() => {});
+        }
+      }
+    }).then(resolve, reject);
+  });
+}
+
+function refusal(reason: string): Error {
+  return new Error(`the transaction has ended: ${reason}, so its database connection can no longer be used`);
+}
+
+/** A view of a Drizzle transaction. Its query builders and nested transactions all start from its session's client. */
 export function withClient(transaction: Members, wrap: (client: object) => object): object {
   const original = transaction.session as { client: object };
   const session = { value: Object.create(original, { client: { value: wrap(original.client) } }) };
