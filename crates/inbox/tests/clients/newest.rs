@@ -24,6 +24,7 @@ repeat! {
     frameworks::watermill,
     orms::django,
     orms::drizzle,
+    orms::flask_sqlalchemy,
     orms::gorm,
     orms::prisma8,
     orms::spring,

@@ -52,12 +52,15 @@ const WEEKLY: &[&str] = &[
     // with two frameworks.
     "inbox/clients conformance::orms::database_sql",
     "inbox/clients conformance::orms::django",
+    "inbox/clients conformance::orms::flask_sqlalchemy",
     "inbox/clients conformance::orms::jpa",
     "inbox/clients conformance::orms::prisma",
     "inbox/clients conformance::orms::sqlalchemy_asyncio",
     "inbox/clients frameworks::celery",
     "inbox/clients frameworks::nestjs",
     "inbox/clients frameworks::spring_amqp",
+    // This test lets the connections of HikariCP, Agroal and DBCP go silent several times. CI does so once, with Agroal.
+    "inbox/clients packages::several_java_pools",
     // These tests build the manual's examples with the newest versions of their dependencies. CI uses the printed versions.
     "inbox/clients newest::",
     // These tests combine the test helpers and the SQL files with ORMs and migration tools. CI runs the helpers' documented

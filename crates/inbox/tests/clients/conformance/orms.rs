@@ -60,7 +60,13 @@ async fn check(name: &str, requests: usize) -> Result<()> {
     // The tests of the other adapters run with their packages, which can afford to install the ORM.
     let project = project.with_tables()?;
     match name {
-        "prisma" | "drizzle" => check_typescript_adapter(&project, name).await,
+        "prisma" => check_typescript_adapter(&project, name).await,
+        "drizzle" => {
+            check_typescript_adapter(&project, name).await?;
+            let tests = Example::read("clients/node/tests/adapters.md", "nested transactions")?;
+            let project = project.extend(Language::TypeScript, tests).await?;
+            run_with_database(project.shell(&project.example.run)).await.map(drop)
+        }
         "gorm" => {
             let tests = project.shell(r#"sh "$CLIENTS/go/internal/adapters/test_gorm.sh""#);
             run_with_database(tests).await.map(drop)
@@ -92,6 +98,13 @@ async fn django_loses_nothing_to_the_cursors_of_failed_handlers() -> Result<()> 
     let totals = env.text("select concat_ws(' ', count(distinct id), max(position)) from handled").await?;
     assert_eq!(totals, format!("{MESSAGES} {MESSAGES}"));
     Ok(())
+}
+
+/// The example uses the adapter for SQLAlchemy, and sends the same requests as that adapter's own example.
+#[tokio::test]
+pub(crate) async fn flask_sqlalchemy() -> Result<()> {
+    let example = Example::read("../../docs/inbox-orms.md", "Flask-SQLAlchemy")?;
+    check_example(&Project::build(Language::Python, "flask_sqlalchemy", example).await?, 14).await
 }
 
 /// The scenarios with traffic use Prisma 7, which borrows from the same kind of pool.
