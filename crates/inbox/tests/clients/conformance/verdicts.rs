@@ -150,9 +150,9 @@ async fn a_resent_message_has_its_original_route(env: &TestEnv, consumer: &Consu
 
 /// A shovel publishes a parked message through the default exchange, with the headers that it has.
 async fn a_shovelled_message_has_its_original_route(env: &TestEnv, consumer: &Consumer) -> Result<()> {
-    let key = env.scope.named("placed");
-    env.queue.bind("amq.direct", &key).await?;
-    publish(env.queue.url(), "amq.direct", &key, vec![typed("E-1", "poison")]).await?;
+    let exchange = env.scope.name();
+    env.queue.bind(exchange, "order.paid").await?;
+    publish(env.queue.url(), exchange, "order.paid", vec![typed("E-1", "poison")]).await?;
     // The message is parked twice. Its new type then makes the handler print the route.
     for event_type in ["poison", "echo"] {
         let parked = env.expect_parked("E-1", "poison").await?;
@@ -161,7 +161,7 @@ async fn a_shovelled_message_has_its_original_route(env: &TestEnv, consumer: &Co
         env.reset().await?;
         env.send([Message { headers, ..typed("E-1", event_type) }]).await?;
     }
-    consumer.wait_line(&format!("seen E-1 exchange=amq.direct routing_key={key} ")).await?;
+    consumer.wait_line(&format!("seen E-1 exchange={exchange} routing_key=order.paid ")).await?;
     env.expect_handled("E-1").await
 }
 
