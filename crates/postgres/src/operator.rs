@@ -31,10 +31,12 @@ use crate::sql::target::{RelayTarget, TableName};
 pub use column_values::{DeclaredValues, count_values, declared_values};
 pub use compat::wait_for_backlogs;
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
-pub use find::scan::{Examined, Page, Scan, ScannedRow, Standing};
+pub use find::scan::{Age, Examined, Page, Scan, ScannedRow, Selection, Standing};
 pub use find::{find_events, has_stored_events};
-pub use inbox_lookup::{InboxLookup, InboxState};
-pub use inbox_rows::{has_inbox, inbox_discard, inbox_records, inbox_retry, inbox_rows};
+pub use inbox_lookup::{InboxLookup, InboxState, InboxTrace, Retained, inbox_consumers, inbox_sources};
+pub use inbox_rows::{
+    Remembered, has_inbox, inbox_discard, inbox_records, inbox_remember, inbox_retry, inbox_rows,
+};
 pub use quarantine_view::{
     parked_events, parked_message, parked_positions, parked_totals, scheduled_positions, undelivered,
 };

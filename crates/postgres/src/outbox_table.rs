@@ -278,11 +278,31 @@ impl Outbox {
         Outbox { due: target.due().to_owned(), ..self }
     }
 
+    /// [`Self::inserted_us`] as a timestamp.
+    pub(crate) fn inserted_time(&self) -> Option<String> {
+        self.inserted_us().map(|us| {
+            format!("case when {us} between 0 and 2e17 then timestamptz 'epoch' + {us} * interval '1 microsecond' end")
+        })
+    }
+
+    /// The commit time of the row `o`, which is NULL unless it is that of the insert. Returns `None` if no row has one.
+    pub(crate) fn insert_commit_time(&self) -> Option<String> {
+        let CommitTimes { loaded, counted } = self.order.commit_times.as_ref()?;
+        let (time, loaded, counted) = ("pg_xact_commit_timestamp(o.xmin)", literal(loaded), literal(counted));
+        Some(format!("case when {time} > greatest({loaded}::timestamptz, {counted}) then {time} end"))
+    }
+
+    /// Like [`Self::written_time`], but prefers [`Self::insert_commit_time`] to the event's timestamp.
+    pub(crate) fn recorded_time(&self) -> String {
+        format!(
+            "coalesce({})",
+            comma_list(self.insert_commit_time().into_iter().chain([self.written_time()]))
+        )
+    }
+
     /// The time of the insert if the table records it, and otherwise the event's timestamp. Needs [`FUNCTIONS`].
     pub(crate) fn written_time(&self) -> String {
-        let inserted = self.inserted_us().map(|us| {
-            format!("case when {us} between 0 and 2e17 then timestamptz 'epoch' + {us} * interval '1 microsecond' end")
-        });
+        let inserted = self.inserted_time();
         let time = self.time().map(|time| format!("({time})::timestamptz"));
         format!(
             "coalesce({})",

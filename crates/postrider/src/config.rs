@@ -13,6 +13,7 @@ pub(crate) mod json;
 mod key;
 mod keys;
 mod load;
+mod options;
 mod origin;
 mod outbox;
 mod preset;

@@ -84,6 +84,11 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
+    if loaded.inbox_url.is_some() && !matches!(cli.command, Command::Verify(_)) {
+        tracing::warn!(
+            "the variable POSTRIDER_INBOX_URL applies only to postrider verify and is ignored; other commands use postgres.url"
+        );
+    }
     let runtime = runtime_for(&cli.command)?;
     let result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());

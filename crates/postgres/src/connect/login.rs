@@ -294,10 +294,20 @@ impl SessionFacts {
             return Err(LoginFailure::pooler(server, endpoint));
         }
         if self.is_standby && server.writable != Writable::NotRequired {
-            return Err(LoginFailure::outage(endpoint, IS_STANDBY));
+            let why = format!(
+                "it is a standby, which takes no writes; set {} to the primary, or to a comma-separated list of all \
+                 hosts that may become the primary",
+                server.url_name
+            );
+            return Err(LoginFailure::outage(endpoint, why));
         }
         if self.is_read_only && server.writable == Writable::ReadWrite {
-            return Err(LoginFailure::outage(endpoint, IS_READ_ONLY));
+            let why = format!(
+                "its sessions are read only (default_transaction_read_only is on), but {} has \
+                 target_session_attrs=read-write",
+                server.url_name
+            );
+            return Err(LoginFailure::outage(endpoint, why));
         }
         Ok(())
     }
@@ -335,11 +345,6 @@ fn client_config(server: &Server, secrets: &Secrets) -> tokio_postgres::Config {
     }
     config
 }
-
-const IS_STANDBY: &str = "it is a standby, which takes no writes; set postgres.url to the primary, or \
-    to a comma-separated list of all hosts that may become the primary";
-const IS_READ_ONLY: &str = "its sessions are read only (default_transaction_read_only is on), but \
-    postgres.url has target_session_attrs=read-write";
 
 /// Whether a login succeeds.
 async fn login_succeeds(

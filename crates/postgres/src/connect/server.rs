@@ -38,6 +38,8 @@ pub struct Server {
     pub(crate) is_pgpool: Arc<OnceLock<bool>>,
     /// See [`Self::without_deadlines`].
     pub(super) on_slow_call: Option<fn(&str, Duration)>,
+    /// See [`Self::with_url_name`].
+    pub(super) url_name: &'static str,
     /// Overrides any password in `settings`.
     password: Option<Password>,
     settings: Arc<Settings>,
@@ -93,9 +95,17 @@ impl Server {
             pooler_found: Arc::default(),
             is_pgpool: Arc::default(),
             on_slow_call: None,
+            url_name: "postgres.url",
             password: None,
             settings: Arc::new(settings),
         })
+    }
+
+    /// Names the option from which the URL came, for the message that refuses a standby or a read-only session.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_url_name(self, url_name: &'static str) -> Server {
+        Server { url_name, ..self }
     }
 
     /// Sets the password, or a file from which it is read at each login.

@@ -12,6 +12,7 @@ use crate::preflight::schema_level::SchemaLevel;
 pub(super) use conditions::undecided_rows;
 pub(crate) use conditions::{
     is_after_skipped_ranges, may_be_given_up, may_be_older, may_be_skipped, may_have_changed,
+    may_have_changed_after_reading,
 };
 
 const RECORD: &str = "record the skipped rows";
@@ -99,4 +100,10 @@ impl<'a> Skipped<'a> {
 /// Whether the relay has left out rows that no range describes.
 pub(crate) async fn has_dropped_receipts(admin: &Admin, slot: &str) -> Result<bool, Error> {
     Ok(History::read(admin, slot).await?.is_some_and(|history| history.has_dropped_receipts))
+}
+
+/// Whether each row that the relay has ever sent has got a mark or a receipt.
+pub(crate) async fn has_marked_all_sent_rows(admin: &Admin, slot: &str) -> Result<bool, Error> {
+    let history = History::read(admin, slot).await?.filter(|history| !history.has_dropped_receipts);
+    Ok(history.and_then(|history| history.marking).is_some_and(|marking| marking.since_set_up))
 }

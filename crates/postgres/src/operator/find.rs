@@ -72,6 +72,13 @@ pub struct FoundRow {
     pub inserted_us: Option<i64>,
 }
 
+impl FoundRow {
+    /// Whether the application has cancelled the event before this due time.
+    pub fn is_cancelled_before(&self, due_us: Option<i64>) -> bool {
+        self.cancelled_us.zip(due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us)
+    }
+}
+
 /// The result of [`find_events`].
 #[derive(Clone, Debug)]
 pub struct FoundEvents {

@@ -1,10 +1,12 @@
 //! Looks up many message ids in one consumer's inbox, for `postrider verify`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use tokio_postgres::types::Type;
 
 use super::deferred::{may_exist, with_select_grant};
+use super::events::unix_us;
+use super::inbox_rows::OTHERS_DISCARDED;
 use crate::connect::admin::Admin;
 use crate::connect::client::{Parameter, text_parameters};
 use crate::connect::sqlstate::Operation;
@@ -13,13 +15,13 @@ use crate::prune::inbox::query_by_index;
 
 const WHAT: &str = "read the inbox";
 
-/// The duplicate window of a consumer that has no row in `postrider.inbox_window`; see `inbox_duplicate_window`.
-const DEFAULT_WINDOW_US: i64 = 22 * 86_400 * 1_000_000;
-
-/// The size of a table needs no privilege, and shows that no consumer has a window of its own.
-const WINDOW_ACCESS: &str =
-    "select pg_relation_size(oid) = 0 as is_empty, has_table_privilege(oid, 'select') as is_readable
-    from to_regclass('postrider.inbox_window') oid where oid is not null";
+/// The size of a table needs no privilege, and shows that no consumer has a window of its own. Neither do the defaults of
+/// its columns, whose sum is the window of all other consumers.
+const WINDOW_ACCESS: &str = "
+select pg_relation_size(t) = 0 as is_empty, has_table_privilege(t, 'select') as is_readable,
+  (select (extract(epoch from sum(split_part(pg_get_expr(adbin, adrelid), chr(39), 2)::interval)) * 1000000)::bigint
+   from pg_attrdef where adrelid = t) as window_us
+from to_regclass('postrider.inbox_window') t where t is not null";
 const WINDOW: &str =
     "select (extract(epoch from redelivery + resubmission + replay) * 1000000)::bigint as window_us
     from postrider.inbox_window where consumer = $1";
@@ -35,93 +37,143 @@ pub enum InboxState {
     Deferred,
     /// It was handled, or an operator has discarded it.
     Completed,
+    /// It is stopped in `postrider.inbox_deferred`, because another message has its id.
+    Mismatch,
+}
+
+/// The inbox's record of a message id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InboxTrace {
+    /// How far the message has come.
+    pub state: InboxState,
+    /// When it was completed, in microseconds since the Unix epoch.
+    pub completed_us: Option<i64>,
+    /// The hash of its content. It is `None` if the record stands for any content.
+    pub sha256: Option<[u8; 32]>,
+}
+
+/// The completed rows that pruning cannot have deleted. The times are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub struct Retained {
+    /// The oldest completion. Pruning deletes the rows in the order of their completion.
+    pub oldest_us: i64,
+    /// The start of the duplicate window, which pruning does not enter.
+    pub window_from_us: i64,
+}
+
+/// Returns the first consumers that have a row in the inbox, in the order of their names.
+pub async fn inbox_consumers(admin: &Admin) -> Result<Vec<String>, Error> {
+    let statement = include_str!("inbox_lookup/consumers.sql");
+    let rows = query_by_index(admin, WHAT, Operation::ReadInbox, statement, &[]).await?;
+    Ok(rows.iter().map(|row| row.get("name")).collect())
+}
+
+/// Returns the sources of a consumer's rows and deferred messages. There are none if the inbox has never seen the consumer.
+pub async fn inbox_sources(admin: &Admin, consumer: &str) -> Result<BTreeSet<String>, Error> {
+    let (operation, consumer) = (Operation::ReadInbox, [consumer]);
+    let statement = include_str!("inbox_lookup/sources.sql");
+    let mut rows = query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await?;
+    if may_exist(admin).await? {
+        let statement = "select distinct source as name from postrider.inbox_deferred where consumer = $1";
+        let deferred = query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await;
+        rows.extend(deferred.map_err(|error| with_select_grant(error, admin))?);
+    }
+    Ok(rows.iter().map(|row| row.get("name")).collect())
 }
 
 /// The inbox of one consumer.
 pub struct InboxLookup<'a> {
     admin: &'a Admin,
     consumer: &'a str,
+    sources: Vec<String>,
     /// Pruning keeps at least this period before the latest completion. `None` if the role may not read it.
     window_us: Option<i64>,
 }
 
 impl<'a> InboxLookup<'a> {
-    /// Returns `None` if the inbox, which must exist, has no row and no deferred message of this consumer.
-    pub async fn open(admin: &'a Admin, consumer: &'a str) -> Result<Option<Self>, Error> {
+    /// Prepares to look for the messages from these sources. The inbox must exist.
+    pub async fn open(admin: &'a Admin, consumer: &'a str, sources: Vec<String>) -> Result<Self, Error> {
         let operation = Operation::ReadInbox;
-        let has_rows = async |table: &str| {
-            let statement = format!("select from postrider.{table} where consumer = $1 limit 1");
-            let rows =
-                query_by_index(admin, WHAT, operation, &statement, &text_parameters(&[consumer])).await?;
-            Ok::<_, Error>(!rows.is_empty())
-        };
-        let is_known = has_rows("inbox").await?
-            || may_exist(admin).await?
-                && has_rows("inbox_deferred").await.map_err(|error| with_select_grant(error, admin))?;
-        if !is_known {
-            return Ok(None);
-        }
         let window_us = match admin.query(WHAT, operation, WINDOW_ACCESS, &[]).await?.first() {
             Some(access) if access.get("is_readable") => {
                 let own = admin.query(WHAT, operation, WINDOW, &[consumer]).await?;
-                Some(own.first().map_or(DEFAULT_WINDOW_US, |row| row.get("window_us")))
+                own.first().unwrap_or(access).get("window_us")
             }
-            Some(access) if access.get("is_empty") => Some(DEFAULT_WINDOW_US),
+            Some(access) if access.get("is_empty") => access.get("window_us"),
             _ => None,
         };
-        Ok(Some(Self { admin, consumer, window_us }))
+        Ok(Self { admin, consumer, sources, window_us })
     }
 
-    /// Returns the state of those message ids that the inbox has, under any source.
-    pub async fn states(&self, ids: &[&str]) -> Result<HashMap<String, InboxState>, Error> {
-        let mut states = HashMap::new();
+    /// The sources under which an id is looked up.
+    pub fn sources(&self) -> &[String] {
+        &self.sources
+    }
+
+    /// Measures how many microseconds the inbox's clock is ahead of or behind that of another server, including a round trip.
+    pub async fn clock_skew_us(&self, other: &Admin) -> Result<i64, Error> {
+        let statement = format!("select {}", unix_us("clock_timestamp()"));
+        let now_us = async |admin: &Admin| {
+            let rows = admin.query("read the time", Operation::ReadInbox, &statement, &[]).await?;
+            Ok::<i64, Error>(rows[0].get(0))
+        };
+        Ok((now_us(self.admin).await? - now_us(other).await?).abs())
+    }
+
+    /// Returns the records of those message ids that the inbox has.
+    pub async fn traces(&self, ids: &[&str]) -> Result<HashMap<String, InboxTrace>, Error> {
+        let mut traces = HashMap::new();
         if ids.is_empty() {
-            return Ok(states);
+            return Ok(traces);
         }
-        let parameters: [Parameter<'_>; 2] = [(&self.consumer, Type::TEXT), (&ids, Type::TEXT_ARRAY)];
-        let query =
-            |statement| query_by_index(self.admin, WHAT, Operation::ReadInbox, statement, &parameters);
+        let mut add = |id: String, trace: InboxTrace| {
+            let known = traces.entry(id).or_insert(trace);
+            *known = trace.max(*known);
+        };
+        let parameters: [Parameter<'_>; 4] = [
+            (&self.consumer, Type::TEXT),
+            (&ids, Type::TEXT_ARRAY),
+            (&self.sources, Type::TEXT_ARRAY),
+            (&OTHERS_DISCARDED, Type::TEXT),
+        ];
+        let query = |statement, parameters| {
+            query_by_index(self.admin, WHAT, Operation::ReadInbox, statement, parameters)
+        };
         // A deferred message is deleted only after its row is completed, so in this order one of the two is found.
         if may_exist(self.admin).await? {
-            let rows = query(include_str!("inbox_lookup/deferred.sql")).await;
-            let rows = rows.map_err(|error| with_select_grant(error, self.admin))?;
-            states.extend(rows.iter().map(|row| (row.get("message_id"), InboxState::Deferred)));
+            let rows = query(include_str!("inbox_lookup/deferred.sql"), &parameters[..3]).await;
+            for row in rows.map_err(|error| with_select_grant(error, self.admin))? {
+                let state = if row.get("is_mismatch") { InboxState::Mismatch } else { InboxState::Deferred };
+                add(row.get("message_id"), InboxTrace { state, completed_us: None, sha256: None });
+            }
         }
-        for row in query(include_str!("inbox_lookup/by_ids.sql")).await? {
+        for row in query(include_str!("inbox_lookup/by_ids.sql"), &parameters).await? {
             let state = match row.get("status") {
                 "completed" => InboxState::Completed,
                 "failed" => InboxState::Failed,
                 _ => InboxState::Begun,
             };
-            let known = states.entry(row.get("message_id")).or_insert(state);
-            *known = state.max(*known);
+            let sha256 = row.get::<_, Option<&[u8]>>("sha256").and_then(|hash| hash.try_into().ok());
+            add(row.get("message_id"), InboxTrace { state, completed_us: row.get("completed_us"), sha256 });
         }
-        Ok(states)
+        Ok(traces)
     }
 
-    /// Whether the consumer's duplicate window could be read. Otherwise [`Self::pruned`] assumes that it is zero.
+    /// Whether the consumer's duplicate window could be read. Otherwise [`Self::retained`] assumes that it is zero.
     pub fn knows_window(&self) -> bool {
         self.window_us.is_some()
     }
 
-    /// Returns a function that says whether pruning may have deleted the row of an event. Its argument is the earliest time at
-    /// which the event can have been sent, if that is known. Call this after [`Self::states`], because pruning may be running.
-    ///
-    /// Pruning deletes the rows in the order of their completion, and keeps those of the duplicate window.
-    pub async fn pruned(&self) -> Result<impl Fn(Option<i64>) -> bool + use<>, Error> {
+    /// Returns `None` if the consumer has completed nothing, because pruning always leaves a row. Call this after
+    /// [`Self::traces`], because pruning may be running.
+    pub async fn retained(&self) -> Result<Option<Retained>, Error> {
         let (statement, consumer) = (include_str!("inbox_lookup/completions.sql"), [self.consumer]);
         let rows =
             query_by_index(self.admin, WHAT, Operation::ReadInbox, statement, &text_parameters(&consumer))
                 .await?;
-        let window_us = self.window_us.unwrap_or(0);
-        let times = rows
-            .first()
-            .map(|row| (row.get::<_, i64>("oldest_us"), row.get::<_, i64>("newest_us") - window_us));
-        Ok(move |sent_us: Option<i64>| {
-            times.is_some_and(|(oldest_us, kept_from_us)| match sent_us {
-                Some(sent_us) => sent_us < oldest_us.min(kept_from_us),
-                None => oldest_us <= kept_from_us,
-            })
-        })
+        Ok(rows.first().map(|row| Retained {
+            oldest_us: row.get("oldest_us"),
+            window_from_us: row.get::<_, i64>("newest_us") - self.window_us.unwrap_or(0),
+        }))
     }
 }

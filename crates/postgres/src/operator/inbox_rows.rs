@@ -9,6 +9,7 @@ use crate::connect::client::Parameter;
 use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::prune::inbox::query_by_index;
+use crate::sql::quote::quoted;
 use crate::sql::schema::RELATION;
 
 /// A message in an inbox; its fields are the keys of `--json`.
@@ -64,6 +65,20 @@ pub struct InboxFilter {
 const BY_ID: &str = include_str!("inbox_rows/by_id.sql");
 const RETRY: &str = include_str!("inbox_rows/retry.sql");
 const DISCARD: &str = include_str!("inbox_rows/discard.sql");
+
+/// The `last_error` of a completed row after [`inbox_remember`], by which `verify` knows of the operator's decision.
+pub(super) const OTHERS_DISCARDED: &str = "an operator has discarded any other message with this id";
+
+/// The result of [`inbox_remember`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remembered {
+    /// The message is now completed with the outcome `discarded`.
+    Discarded,
+    /// A message with this id was already completed. It keeps its outcome.
+    Completed,
+    /// A worker has leased the message, so nothing was changed.
+    Leased,
+}
 
 /// Whether this database has an inbox.
 pub async fn has_inbox(admin: &Admin) -> Result<bool, Error> {
@@ -124,6 +139,36 @@ pub async fn inbox_discard(
 ) -> Result<bool, Error> {
     let parameters = [consumer, source, message_id];
     admin.exists("discard a row of the inbox", Operation::DeleteInbox, DISCARD, &parameters).await
+}
+
+/// Records a message as discarded, whether or not the inbox has a row for it. The first release's table suffices for this.
+pub async fn inbox_remember(
+    admin: &Admin,
+    consumer: &str,
+    source: &str,
+    message_id: &str,
+) -> Result<Remembered, Error> {
+    let run = async |statement: &str, parameters: &[&str]| {
+        let changed =
+            admin.exists("record the message as discarded", Operation::ChangeInbox, statement, parameters);
+        changed.await.map_err(|error| {
+            error.if_denied_on(&["inbox", "postrider"], |problem| {
+                let role = quoted(&admin.0.server.user);
+                problem.cure = vec![
+                    format!("grant usage on schema postrider to {role}"),
+                    format!("grant select, insert, update on postrider.inbox to {role}"),
+                ];
+            })
+        })
+    };
+    let parameters = [consumer, source, message_id, OTHERS_DISCARDED];
+    Ok(if run(include_str!("inbox_rows/remember.sql"), &parameters[..3]).await? {
+        Remembered::Discarded
+    } else if run(include_str!("inbox_rows/remember_others.sql"), &parameters).await? {
+        Remembered::Completed
+    } else {
+        Remembered::Leased
+    })
 }
 
 async fn by_id(

@@ -28,10 +28,16 @@ pub(crate) struct Verify {
     /// The consumer's name in the inbox
     #[arg(long, value_name = "NAME", value_parser = non_empty())]
     pub(crate) consumer: String,
+    /// Exit with 0 only if every expected event is handled or can still be delivered, so that it is safe to prune
+    #[arg(long)]
+    pub(crate) strict: bool,
+    /// Count only the consumer's messages from this source (default: all of its sources)
+    #[arg(long, value_name = "SOURCE")]
+    pub(crate) source: Option<String>,
     /// Expect only the events whose routing key matches this pattern, such as 'order.*' (repeatable)
     #[arg(long, value_name = "PATTERN")]
     pub(crate) bind: Vec<String>,
-    /// The consumer's queue, to show its length and to replay only to it
+    /// The consumer's queue, to show its length and, with --bind, to replay only to it
     #[arg(long, value_name = "NAME", value_parser = amqp_name)]
     pub(crate) queue: Option<String>,
     /// The consumer's database (default: `POSTRIDER_INBOX_URL`, or else that of the outbox)

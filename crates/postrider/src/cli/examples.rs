@@ -14,7 +14,7 @@ const EXAMPLES: [(&str, &[&str]); 18] = [
         "verify",
         &[
             "verify --consumer billing --since 1d --inbox-url postgres://ops@db2/billing",
-            "verify --consumer billing --queue billing --bind 'order.*' --since 1d",
+            "verify --consumer billing --queue billing --bind 'order.*' --strict",
         ],
     ),
     ("tail", &["tail --aggregate order/42"]),

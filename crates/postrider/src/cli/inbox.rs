@@ -65,6 +65,9 @@ pub(crate) enum Inbox {
         /// Discard only the stopped messages, so that those behind them continue
         #[arg(long, conflicts_with_all = ["id", "number"])]
         stopped: bool,
+        /// Record the id as discarded, also if the inbox has never seen it, so that verify accepts its loss
+        #[arg(long, requires = "id", conflicts_with_all = ["aggregate", "number", "all", "stopped"])]
+        remember: bool,
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,

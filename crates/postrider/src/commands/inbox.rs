@@ -2,6 +2,7 @@
 
 mod deferred;
 mod list;
+mod remember;
 mod rows;
 mod show_deferred;
 
@@ -57,7 +58,10 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
                 Target::Many(selection) => deferred::retry(admin, selection, false).await,
             }
         }
-        Inbox::Discard { messages, source, stopped, yes } => {
+        Inbox::Discard { messages, source, remember: true, yes, .. } => {
+            remember::discard(admin, messages, source.as_deref(), *yes).await
+        }
+        Inbox::Discard { messages, source, stopped, yes, .. } => {
             match resolve(admin, messages, source_to_change(messages, source.as_deref())).await? {
                 Target::Row(record) => rows::discard(admin, &record, *yes).await,
                 Target::One(selection) => deferred::discard(admin, selection, Extent::Message, *yes).await,
@@ -72,6 +76,19 @@ pub(crate) async fn inbox(config: &Config, command: &Inbox) -> anyhow::Result<Ex
             rows::prune(admin, &prunable, *dry_run, *yes).await
         }
     }
+}
+
+/// Lists names so that each can be pasted into a shell.
+pub(super) fn quoted_list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    names.into_iter().map(|name| Quotes::Double.around(name)).collect::<Vec<_>>().join(", ")
+}
+
+/// Says that the inbox does not know this consumer, and which ones it knows.
+pub(super) async fn unknown_consumer(admin: &Admin, consumer: &str) -> Result<String, Error> {
+    let known = operator::inbox_consumers(admin).await?;
+    let others =
+        if known.is_empty() { String::new() } else { format!(" (it knows {})", quoted_list(&known)) };
+    Ok(format!("the inbox has never seen the consumer {consumer:?}{others}"))
 }
 
 /// A command that changes a message by its id does not guess the source.
@@ -126,11 +143,8 @@ async fn resolve_id(
         _ => {
             let rows =
                 records.iter().map(|record| &record.row).chain(messages.iter().map(|message| &message.row));
-            let sources: Vec<_> = rows.map(|row| Quotes::Double.around(&row.source)).collect();
-            bail!(
-                "choose between several messages with this id: give --source with one of {}",
-                sources.join(", ")
-            )
+            let sources = quoted_list(rows.map(|row| &row.source));
+            bail!("choose between several messages with this id: give --source with one of {sources}")
         }
     }
 }

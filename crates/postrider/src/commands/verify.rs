@@ -3,66 +3,80 @@
 //! The inbox alone says which events are handled. For the others, the states of `find` say whether the relay still has them.
 
 mod comparison;
+mod doubts;
 mod expected;
 mod fix;
 mod report;
+mod verdict;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::anyhow;
-use postrider_postgres::internal::operator::{self, InboxLookup, Scan};
+use postrider_postgres::internal::operator::{self, InboxLookup, Scan, Selection};
 use postrider_postgres::internal::preflight::{self, Intent};
-use postrider_postgres::internal::{Marking, doctor};
+use postrider_postgres::internal::{EventFilter, Marking, doctor};
 use postrider_postgres::{Admin, Error, RelayTarget, Server};
 use postrider_rabbitmq::internal::{QueueLength, queue_length};
 
 use self::comparison::Comparison;
 use self::report::Report;
+use super::inbox::{quoted_list, unknown_consumer};
 use super::{check_event_times, connect_to_relay, exit_code, find, report_wait, selection};
 use crate::cli::Verify;
 use crate::config::{Config, ConfigError, Loaded, SecretUrl, build};
 use crate::output::progress::Progress;
+use crate::output::table::count;
 use crate::output::{notice, print, print_json};
 
 /// The default of `--until`, as an age. A healthy system has handled an event long before.
 const SETTLED_AFTER_S: u64 = 300;
+/// In a table without an event time, `--strict` compares the latest rows too. It waits this long for their events.
+const GRACE: Duration = Duration::from_secs(10);
 
 pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<ExitCode> {
     let config = &loaded.config;
     selection::check_aggregates(config, &args.filter.aggregate)?;
     check_settings(config)?;
     let (target, admin) = (build::target(config)?, connect_to_relay(config, Intent::Read).await?);
-    check_relay(&admin, &target).await?;
+    let collisions = check_relay(&admin, &target).await?;
+    if let Some(collision) = collisions.first().filter(|_| args.strict) {
+        return Err(refusal(collision).into());
+    }
     let inbox_admin = match args.inbox_url.as_deref().or(loaded.inbox_url.as_ref().map(SecretUrl::expose)) {
         Some(url) => connect_to_inbox(url).await?,
         None => admin.clone(),
     };
-    let inbox = open_inbox(&inbox_admin, &args.consumer).await?;
+    let inbox = open_inbox(&inbox_admin, args).await?;
 
     let filter = selection::resolve(&admin, &target, &args.filter).await?;
     let default_until = match filter.until {
         Some(_) => None,
         None => operator::resolve_time(&admin, "now", SETTLED_AFTER_S).await?.ok(),
     };
-    let scan = Box::pin(Scan::begin(&admin, &target, &filter, default_until.as_deref())).await?;
+    // With --strict, the comparison applies --type itself, in order to notice a value that leaves out handled events.
+    let scanned =
+        if args.strict { EventFilter { types: Vec::new(), ..filter.clone() } } else { filter.clone() };
+    let selection =
+        Selection { filter: &scanned, default_until: default_until.as_deref(), is_strict: args.strict };
+    let scan = Box::pin(Scan::begin(&admin, &target, selection)).await?;
     if let Some(table) = scan.table_without_ids() {
         let why = format!(
             "the table {table} has no column for outbox.id, so the ids of its messages are not stored"
         );
         return Err(refusal(&why).into());
     }
-    if let Some(table) = scan.table_without_times() {
-        notice(&format!(
-            "the table {table} has no event time, so events that are on their way can count as missing"
-        ));
-    } else if let Some(until) = &default_until {
-        notice(&format!("--until is {until}"));
-        if filter.since.is_none() {
-            check_event_times(&admin, &target).await?;
+    let mut grace = Duration::ZERO;
+    if let Some(until) = &default_until {
+        describe_default_until(&scan, until).await?;
+        match scan.table_without_times() {
+            Some(_) if args.strict && scan.has_commit_times() => grace = GRACE,
+            None if filter.since.is_none() => check_event_times(&admin, &target).await?,
+            _ => {}
         }
     }
 
-    let mut comparison = Comparison::new(&admin, config, args, &scan, &inbox);
+    let mut comparison = Comparison::begin(&admin, config, args, &scan, &inbox, grace).await?;
     let mut progress = Progress::begin("events compared", scan.pages().iter().map(|page| page.rows).sum());
     let mut done = 0;
     for page in scan.pages() {
@@ -73,23 +87,52 @@ pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<Exi
     drop(progress);
 
     let mut outcome = comparison.finish();
-    if config.rabbitmq.management_url.is_some() {
-        find::queues::look_up(config, &mut outcome.events).await;
+    outcome.doubts.extend(collisions);
+    if args.strict && !outcome.doubts.is_empty() {
+        return Err(refusal(&outcome.doubts.join(". Also, ")).into());
     }
     let queue = match &args.queue {
         Some(name) => read_length(config, name).await,
         None => None,
     };
-    let report = Report::new(outcome, args, queue, filter.since, filter.until.or(default_until));
+    let period = (filter.since, filter.until.or(default_until));
+    let mut report = Box::pin(Report::new(outcome, loaded, args, &scan, queue, period)).await?;
+    if config.rabbitmq.management_url.is_some() {
+        find::queues::look_up(config, &mut report.events).await;
+    }
     if args.output.json {
         print_json(&report)?;
     } else {
         print(&report.page())?;
     }
-    for remark in report.remarks(&scan, &inbox) {
+    for remark in report.remarks(loaded, args, &scan, &inbox) {
         notice(&remark);
     }
-    Ok(exit_code(report.missing == 0))
+    match report.unproven() {
+        Some(line) if args.output.json => notice(&line),
+        Some(line) => print(&(line + "\n"))?,
+        None => {}
+    }
+    Ok(exit_code(report.passes()))
+}
+
+async fn describe_default_until(scan: &Scan<'_>, until: &str) -> anyhow::Result<()> {
+    if let Some(table) = scan.table_without_times() {
+        let advice =
+            if scan.has_commit_times() { "; --until 5m leaves them out by their commit time" } else { "" };
+        notice(&format!(
+            "the table {table} has no event time, so events that are on their way can count as missing{advice}"
+        ));
+    }
+    match scan.count_recent().await? {
+        0 if scan.table_without_times().is_some() => {}
+        0 => notice(&format!("--until is {until}")),
+        rows => notice(&format!(
+            "--until is {until}, which leaves out {}; give --until now to compare all",
+            count(rows, "newer event")
+        )),
+    }
+    Ok(())
 }
 
 /// The error for a comparison that would be meaningless. Its exit code differs from that for a missing event.
@@ -110,40 +153,58 @@ fn check_settings(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Fails for an unknown relay, whose stored events would all count as missing, and warns if message ids can collide.
-async fn check_relay(admin: &Admin, target: &RelayTarget) -> anyhow::Result<()> {
+/// Fails for an unknown relay, whose stored events would all count as missing. Returns the ways in which message ids can collide.
+async fn check_relay(admin: &Admin, target: &RelayTarget) -> anyhow::Result<Vec<String>> {
     preflight::require_current_schema(admin).await?;
     if preflight::inspect(admin, target).await?.record.is_none() {
         let why = format!("this database has no relay named {:?}; check postgres.slot", target.slot());
         return Err(refusal(&why).into());
     }
-    for finding in doctor::check_message_ids(admin, target).await? {
-        notice(&format!("an event can count as handled in place of another: {}", finding.what));
-    }
-    Ok(())
+    let findings = doctor::check_message_ids(admin, target).await?;
+    Ok(findings
+        .iter()
+        .map(|it| format!("an event can count as handled in place of another: {}", it.what))
+        .collect())
 }
 
 /// `postgres.password_file` does not apply, because it holds the password for another server.
 async fn connect_to_inbox(url: &str) -> anyhow::Result<Admin> {
     let server = Server::parse(url).map_err(|error| ConfigError(format!("read --inbox-url: {error}")))?;
-    Admin::connect(&server.without_deadlines(report_wait).allow_pooler()).await.map_err(|error| match error {
+    let server = server.with_url_name("--inbox-url").without_deadlines(report_wait).allow_pooler();
+    Admin::connect(&server).await.map_err(|error| match error {
         // The usual advice names the relay's settings and role.
         Error::Stop(problem) => anyhow!("{}; check --inbox-url", problem.what),
-        other => anyhow!(other.to_string().replace("postgres.url", "--inbox-url")),
+        other => other.into(),
     })
 }
 
-async fn open_inbox<'a>(admin: &'a Admin, consumer: &'a str) -> anyhow::Result<InboxLookup<'a>> {
+async fn open_inbox<'a>(admin: &'a Admin, args: &'a Verify) -> anyhow::Result<InboxLookup<'a>> {
     if !operator::has_inbox(admin).await? {
         return Err(
             refusal("the database has no inbox; give the consumer's database with --inbox-url").into()
         );
     }
-    let why = format!(
-        "the inbox has never seen the consumer {consumer:?}; check --consumer and --inbox-url. If both are right, it has \
-         not received any event yet"
-    );
-    Ok(InboxLookup::open(admin, consumer).await?.ok_or_else(|| refusal(&why))?)
+    let known = operator::inbox_sources(admin, &args.consumer).await?;
+    let sources = match &args.source {
+        _ if known.is_empty() => {
+            let unknown = unknown_consumer(admin, &args.consumer).await?;
+            let why = format!(
+                "{unknown}; check --consumer and --inbox-url. If both are right, it has not received any event yet"
+            );
+            return Err(refusal(&why).into());
+        }
+        Some(source) if !known.contains(source) => {
+            let why = format!(
+                "the consumer has no message from the source {source:?}, only from {}; check --source. If it is right, the \
+                 consumer has not received any event of that sender yet",
+                quoted_list(&known)
+            );
+            return Err(refusal(&why).into());
+        }
+        Some(source) => vec![source.clone()],
+        None => known.into_iter().collect(),
+    };
+    Ok(InboxLookup::open(admin, &args.consumer, sources).await?)
 }
 
 /// The counts do not depend on the broker, so a failure is only reported.

@@ -16,6 +16,7 @@ use super::document::{
     apply_presets, defaults, find, insert, is_section, limit_extra_lanes, read_document, to_config,
 };
 use super::keys::KEYS;
+use super::options::Options;
 use super::origin::{Origin, Values};
 use super::{Config, ConfigError, SecretUrl, check, route};
 
@@ -43,6 +44,8 @@ pub(crate) struct Loaded {
     pub(crate) routes: Vec<route::RouteSection>,
     /// The value of `POSTRIDER_INBOX_URL`, which is an argument of `verify` and not a setting.
     pub(crate) inbox_url: Option<SecretUrl>,
+    /// What the command line has contributed.
+    pub(crate) options: Options,
     /// Warnings to log after the logger has been set up.
     pub(crate) warnings: Vec<String>,
 }
@@ -59,6 +62,7 @@ impl Sources {
         };
         let (named, inbox_url) =
             (variable("CONFIG").map(PathBuf::from), variable("INBOX_URL").map(SecretUrl::new));
+        let options = Options::new(self.file.as_deref(), &self.set);
         if let Some(path) = self.file.or(named) {
             routes = read_file(&path, &mut values)?;
         }
@@ -75,7 +79,7 @@ impl Sources {
         check::check(&config, &values).map_err(|error| ConfigError(error.to_string()))?;
         config.routes = routes.iter().map(|route| route.to_config(&values)).collect::<Result<_, _>>()?;
         mask(&mut values);
-        Ok(Loaded { config, values, routes, inbox_url, warnings })
+        Ok(Loaded { config, values, routes, inbox_url, options, warnings })
     }
 }
 

@@ -65,6 +65,20 @@ impl Driver<'_> {
                 && report["unknown"].as_u64() >= Some(unreported as u64),
             "`verify` disagrees with the inbox, which has {claimed:?}, or with `find`, which prints {found:#?}: {output}"
         );
+
+        arguments.push("--strict");
+        let output = operator.output(&arguments).await?;
+        let arrived = self.deployments[name as usize].arrived.iter().map(|event| self.ids[event].as_str());
+        let lost: BTreeSet<_> = arrived.filter(|id| !claimed.contains(id)).collect();
+        // An event may also be stored again, or have been withdrawn after it had arrived.
+        let is_lost = |event: &Value| {
+            event["id"].as_str().is_some_and(|id| lost.contains(id)) && event["state"] == "delivered"
+        };
+        let must_fail = !missing.is_empty() || report["unknown"] != 0 || found.iter().any(is_lost);
+        ensure!(
+            !(must_fail && output.code == Some(0)) && output.code.is_some_and(|code| code <= 2),
+            "`verify --strict` must fail if one of {lost:?} is lost; `find` prints {found:#?}: {output}"
+        );
         Ok(())
     }
 }

@@ -128,7 +128,7 @@ impl Ranges {
         let time = event_time(outbox);
         match self {
             Self::All | Self::GivenUp => time,
-            Self::Initial => outbox.written_time(),
+            Self::Initial => outbox.recorded_time(),
             // A time without a zone may be a local time, which is up to 14 hours ahead of UTC.
             Self::Undecided => format!(
                 "({time} - case when {range}.given_up is not null and pg_typeof({column}) = 'timestamp'::regtype
@@ -170,15 +170,25 @@ fn ranges_of(relay: &str) -> String {
 /// update only after some seconds, and none from before a crash, a promotion or the restore of a dump. A restored row
 /// therefore also counts as changed.
 pub(crate) fn may_have_changed(slot: &str, outbox: &Outbox) -> String {
+    may_have_changed_since(&format!("coalesce({}, {})", event_time(outbox), relay_created(slot)))
+}
+
+/// Like [`may_have_changed`], but judges the row's age by the best evidence, and ignores changes from before the relay.
+pub(crate) fn may_have_changed_after_reading(slot: &str, outbox: &Outbox) -> String {
+    may_have_changed_since(&format!("greatest({}, {})", outbox.recorded_time(), relay_created(slot)))
+}
+
+fn relay_created(slot: &str) -> String {
+    format!("(select created_at from postrider.relay where slot = {})", literal(slot))
+}
+
+fn may_have_changed_since(time: &str) -> String {
     format!(
         "(pg_stat_get_tuples_updated(o.tableoid) > 0 or not current_setting('track_counts')::boolean
           or exists (select from postrider.table_history(o.tableoid) h where h.stored > h.created and h.stored >= {xid})
           or {is_restored}
-          or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver))
-            > coalesce({time}, (select created_at from postrider.relay where slot = {name}))) is true",
+          or greatest(pg_last_xact_replay_timestamp(), (select stats_reset from pg_stat_archiver)) > {time}) is true",
         is_restored = may_be_restored(),
-        time = event_time(outbox),
-        name = literal(slot),
         xid = full_xid("o.xmin"),
     )
 }

@@ -5,21 +5,29 @@
 //! does not change. A table without one is read by physical location, so a row that is updated meanwhile can be left out
 //! or read twice.
 
+mod selection;
+
 use postrider_relay::Role;
 use tokio_postgres::Row;
 
+pub use self::selection::Selection;
+use self::selection::{Conditions, times};
 use super::{Evidence, FoundEvents, FoundRow, Outstanding, RowProof, WHAT, outstanding};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate::Operation;
 use crate::error::{Error, FatalProblem, Reason};
 use crate::marking::row::key::{Lookup, TableKey};
-use crate::marking::skipped::{is_after_skipped_ranges, may_be_older};
+use crate::marking::skipped::{
+    has_marked_all_sent_rows, is_after_skipped_ranges, may_be_older, may_have_changed_after_reading,
+};
 use crate::operator::events::{
     EventFilter, OutboxRow, read_rows, row_columns, searchable_outboxes, unix_us, with_select_grants,
 };
 use crate::operator::quarantine_view::SCAN_TIMEOUT;
 use crate::outbox_table::{Column, Outbox};
+use crate::preflight::coverage::full_xid;
 use crate::preflight::coverage::gap::Gap;
+use crate::source::backfill::order;
 use crate::sql::quote::{comma_list, literal, text_array};
 use crate::sql::target::{RelayTarget, TableName};
 use crate::{preflight, source};
@@ -37,21 +45,25 @@ pub struct Scan<'a> {
     tables: Vec<Table>,
     pages: Vec<Page>,
     evidence: Evidence,
+    /// A row that has neither a mark nor a receipt was never sent.
+    marks_sent_rows: bool,
+    has_commit_times: bool,
 }
 
 struct Table {
     outbox: Outbox,
-    /// The SQL condition that selects the row `o`.
-    condition: String,
+    conditions: Conditions,
     /// The SQL expressions that together identify the row `o`.
     key: Vec<String>,
+    /// The key is the row's physical location.
+    is_keyless: bool,
 }
 
 /// The selected rows of one table between two keys, inclusive.
 #[derive(Debug)]
 pub struct Page {
-    /// An index into [`Scan::tables`].
-    table: usize,
+    /// The number of its table; see [`Scan::table_name`].
+    pub table: usize,
     first: Vec<String>,
     last: Vec<String>,
     /// The number of rows that the page had when the scan began.
@@ -63,10 +75,25 @@ pub struct Page {
 pub struct ScannedRow {
     /// Identifies the row within its page.
     pub key: String,
+    /// The value that `--id` compares.
+    pub id: Option<String>,
     /// The value that `--type` compares.
     pub event_type: Option<String>,
     /// The time that `--since` and `--until` compare, in microseconds since the Unix epoch.
     pub time_us: Option<i64>,
+    /// When the row was written.
+    pub age: Age,
+}
+
+/// The evidence of a row's age, the best first. The times are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Age {
+    /// From the column `insert_order`.
+    pub inserted_us: Option<i64>,
+    /// The commit time, if it is certainly that of the insert.
+    pub committed_us: Option<i64>,
+    /// The event time, which the application chooses.
+    pub event_us: Option<i64>,
 }
 
 /// What [`Scan::examine`] adds to a [`FoundRow`].
@@ -74,8 +101,11 @@ pub struct ScannedRow {
 pub struct Examined {
     /// See [`ScannedRow::key`].
     pub key: String,
-    /// The event was not sent before this time, in microseconds since the Unix epoch.
-    pub earliest_us: Option<i64>,
+    /// The relay will still send the event. A row that it has not passed can have been sent nevertheless, because an open
+    /// transaction or a stuck event holds the position back, or because an update has given the row a later transaction id.
+    pub is_outstanding: bool,
+    /// The row may have had other values when the relay read it, and no mark shows whether it was sent.
+    pub may_have_changed: bool,
     /// Refines the row's [`RowProof`].
     pub standing: Standing,
 }
@@ -94,30 +124,127 @@ pub enum Standing {
 }
 
 impl<'a> Scan<'a> {
-    /// Selects the rows that match `filter`. With `before`, it leaves out those that are known not to be earlier than that
-    /// time. Unlike `filter.until`, this keeps the rows that have no time.
+    /// Divides the selected rows into pages.
     pub async fn begin(
         admin: &'a Admin,
         target: &'a RelayTarget,
-        filter: &EventFilter,
-        before: Option<&str>,
+        selection: Selection<'_>,
     ) -> Result<Self, Error> {
         preflight::require_current_schema(admin).await?;
-        let outboxes = searchable_outboxes(admin, target, target.mapping(), filter).await?;
+        let commit_clock = selection::commit_clock(admin).await?;
+        let required = selection.required(commit_clock.is_some());
+        let outboxes = searchable_outboxes(admin, target, target.mapping(), &required).await?;
         let evidence = Evidence::read(admin, target, &outboxes).await?;
+        let marks_sent_rows = has_marked_all_sent_rows(admin, target.slot()).await?;
         let (mut tables, mut pages) = (Vec::new(), Vec::new());
         for outbox in outboxes {
-            let mut condition = filter.condition(&outbox, target.mapping());
-            if let Some(before) = before {
-                let (time, due) = times(&outbox);
-                condition =
-                    format!("{condition} and (greatest({time}, {due}) < {}) is not false", literal(before));
-            }
-            let table = Table { key: key(admin, target, &outbox).await?, outbox, condition };
+            let conditions = selection.conditions(&outbox, target.mapping(), commit_clock.as_deref());
+            let key = key(admin, target, &outbox).await?;
+            let is_keyless = key.is_none();
+            let key = key.unwrap_or_else(|| vec!["o.ctid".to_owned(), "o.tableoid".to_owned()]);
+            let table = Table { outbox, conditions, key, is_keyless };
             pages.extend(table.pages(admin, tables.len()).await?);
             tables.push(table);
         }
-        Ok(Self { admin, target, tables, pages, evidence })
+        Ok(Self {
+            admin,
+            target,
+            tables,
+            pages,
+            evidence,
+            marks_sent_rows,
+            has_commit_times: commit_clock.is_some(),
+        })
+    }
+
+    /// The name of the table with this number.
+    pub fn table_name(&self, table: usize) -> &TableName {
+        &self.tables[table].outbox.name
+    }
+
+    /// Whether the outbox consists of more than one table.
+    pub fn has_several_tables(&self) -> bool {
+        self.tables.len() > 1
+    }
+
+    /// Whether an update can move a row out of this page.
+    pub fn is_keyless(&self, page: &Page) -> bool {
+        self.tables[page.table].is_keyless
+    }
+
+    /// Whether the commit time takes the place of the event time in a table that has none.
+    pub fn has_commit_times(&self) -> bool {
+        self.has_commit_times
+    }
+
+    /// Counts the rows that are left out only because they are later than [`Selection::default_until`].
+    pub async fn count_recent(&self) -> Result<u64, Error> {
+        let mut rows = 0;
+        for table in &self.tables {
+            if let Some(recent) = &table.conditions.recent {
+                rows += table.count(self.admin, recent).await?;
+            }
+        }
+        Ok(rows)
+    }
+
+    /// Counts the rows that a replay with `filter` would select. Returns `None` if some of them are outside this scan.
+    pub async fn count_within(&self, filter: &EventFilter) -> Result<Option<u64>, Error> {
+        let mut rows = 0;
+        for table in &self.tables {
+            let statement = format!(
+                "select count(*), count(*) filter (where {}) from {} o where {}",
+                table.conditions.selected,
+                table.outbox.from(),
+                filter.condition(&table.outbox, self.target.mapping())
+            );
+            let counts = &table.query(self.admin, &statement).await?[0];
+            if counts.get::<_, i64>(0) != counts.get::<_, i64>(1) {
+                return Ok(None);
+            }
+            rows += counts.get::<_, i64>(0).cast_unsigned();
+        }
+        Ok(Some(rows))
+    }
+
+    /// Visits the rows that match `filter`, or else the selected ones, in the order in which a replay sends them. `visit`
+    /// gets the number of the row's table and its [`ScannedRow::id`].
+    pub async fn in_sending_order(
+        &self,
+        filter: Option<&EventFilter>,
+        mut visit: impl FnMut(usize, &str),
+    ) -> Result<(), Error> {
+        let outboxes: Vec<_> = self.tables.iter().map(|table| table.outbox.clone()).collect();
+        let condition = |outbox: &Outbox| match filter {
+            Some(filter) => filter.condition(outbox, self.target.mapping()),
+            None => self
+                .tables
+                .iter()
+                .filter(|table| table.outbox.oid == outbox.oid)
+                .map(|table| &*table.conditions.selected)
+                .collect(),
+        };
+        let ids = outboxes.iter().enumerate().map(|(at, outbox)| {
+            format!(
+                "select e.number, {at}::oid as table_number, {} as id
+                 from e join {} o on o.tableoid = e.relation and o.ctid = e.place where e.outbox = {}",
+                selectable_id(outbox),
+                outbox.from(),
+                outbox.oid
+            )
+        });
+        let statement = format!(
+            "with e as materialized ({}) {} order by 1",
+            order::by_due_time(&outboxes, condition),
+            ids.collect::<Vec<_>>().join(" union all ")
+        );
+        source::create_helper_functions(self.admin, WHAT, &statement).await?;
+        let query = self.admin.0.client.for_each_row(&statement, |row| {
+            if let Some(id) = row.get("id") {
+                visit(row.get::<_, u32>("table_number") as usize, id);
+            }
+        });
+        self.admin.with_timeout(WHAT, Operation::Operate, SCAN_TIMEOUT, query).await
     }
 
     /// The pages of all tables.
@@ -163,17 +290,35 @@ impl<'a> Scan<'a> {
     ) -> Result<Vec<T>, Error> {
         let table = &self.tables[page.table];
         let (time, due) = times(&table.outbox);
+        let nullable_us =
+            |time: Option<String>| time.map_or("null::bigint".to_owned(), |time| unix_us(&time));
         let columns = format!(
-            "({})::text as type_text, {} as due_us, {} as now_us",
+            "{} as selectable_id, ({})::text as type_text, {} as due_us, {} as inserted_us, {} as committed_us, {} as now_us",
+            selectable_id(&table.outbox),
             table.outbox.part_value(Role::EventType),
             unix_us(&format!("case when {due} > {time} then {due} end")),
+            table.outbox.inserted_us().as_deref().unwrap_or("null::bigint"),
+            nullable_us(table.outbox.insert_commit_time()),
             unix_us("now()")
         );
         let keep = |row: OutboxRow, result: &Row| {
-            let time_us = result.get::<_, Option<i64>>("due_us").or(row.time_us);
-            let scanned =
-                ScannedRow { key: result.get("key_text"), event_type: result.get("type_text"), time_us };
-            keep(&row, scanned, result.get("now_us"))
+            let now_us = result.get("now_us");
+            let age = Age {
+                // A restore or an application can have put anything into the column.
+                inserted_us: result
+                    .get::<_, Option<i64>>("inserted_us")
+                    .filter(|us| (0..=now_us).contains(us)),
+                committed_us: result.get("committed_us"),
+                event_us: row.time_us,
+            };
+            let scanned = ScannedRow {
+                key: result.get("key_text"),
+                id: result.get("selectable_id"),
+                event_type: result.get("type_text"),
+                time_us: result.get::<_, Option<i64>>("due_us").or(row.time_us),
+                age,
+            };
+            keep(&row, scanned, now_us)
         };
         table.read(self.admin, page, &columns, "true", keep).await
     }
@@ -188,26 +333,46 @@ impl<'a> Scan<'a> {
         ask_relay: impl AsyncFn() -> Option<Outstanding>,
     ) -> Result<(FoundEvents, Vec<Examined>), Error> {
         let (table, evidence) = (&self.tables[page.table], &self.evidence);
-        let (time, due) = times(&table.outbox);
+        let slot = self.target.slot();
+        // A relay stores its position before it acknowledges it, so it starts again before any later transaction.
+        let is_after_position = format!(
+            "({} > (select {} from postrider.relay relay where relay.slot = {})) is true",
+            full_xid("o.xmin"),
+            full_xid("relay.xmin"),
+            literal(slot)
+        );
         let columns = format!(
             "{}, {} as is_older, {} as is_after_ranges, pg_stat_get_tuples_updated(o.tableoid) > 0 as has_updates,
-             {} as earliest_us",
+             {is_after_position} as is_after_position, {} as may_differ",
             evidence.columns(&table.outbox),
             may_be_older(self.target, &table.outbox),
-            is_after_skipped_ranges(self.target.slot()),
-            unix_us(&format!("greatest(least({time}, {}), {due})", table.outbox.written_time()))
+            is_after_skipped_ranges(slot),
+            may_have_changed_after_reading(slot, &table.outbox)
         );
         let judge = |row: OutboxRow, result: &Row| {
             on_row(&row, result.get("now_us"));
             let row = evidence.judge(row, result);
-            let standing = self.standing(&row, result);
-            (row, Examined { key: result.get("key_text"), earliest_us: result.get("earliest_us"), standing })
+            let is_unsent = self.marks_sent_rows && result.get::<_, Option<bool>>("is_marked") == Some(false);
+            let examined = Examined {
+                key: result.get("key_text"),
+                is_outstanding: !evidence.is_active
+                    && evidence.problem.is_none()
+                    && result.get("is_after_position")
+                    && (is_unsent || !result.get::<_, bool>("has_updates")),
+                may_have_changed: result.get("may_differ") && !is_unsent,
+                standing: self.standing(&row, result),
+            };
+            (row, examined)
         };
         let is_wanted = format!("{} = any ({})", table.key_text(), text_array(keys));
         let rows = table.read(self.admin, page, &columns, &is_wanted, judge).await?;
-        let (mut rows, examined): (Vec<_>, _) = rows.into_iter().unzip();
+        let (mut rows, mut examined): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
         if evidence.is_active {
-            Box::pin(outstanding::pass_others(self.admin, self.target, &mut rows, ask_relay)).await?;
+            let ids =
+                Box::pin(outstanding::pass_others(self.admin, self.target, &mut rows, ask_relay)).await?;
+            for (row, examined) in rows.iter().zip(&mut examined) {
+                examined.is_outstanding = row.id.as_ref().is_some_and(|id| ids.contains(id));
+            }
         }
         Ok((evidence.complete(self.admin, rows, Vec::new()).await?, examined))
     }
@@ -245,12 +410,9 @@ impl Table {
             names = comma_list(&names),
             key = comma_list(&self.key),
             from = self.outbox.from(),
-            condition = self.condition,
+            condition = self.conditions.selected,
         );
-        source::create_helper_functions(admin, WHAT, &statement).await?;
-        let rows = admin.query_within(WHAT, Operation::Operate, SCAN_TIMEOUT, &statement, &[]).await;
-        let rows =
-            rows.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(&self.outbox)))?;
+        let rows = self.query(admin, &statement).await?;
         // A last page of one row has only one bound.
         let page = |bounds: &[Row]| {
             let (first, last) = (&bounds[0], &bounds[bounds.len() - 1]);
@@ -258,6 +420,17 @@ impl Table {
             Page { table: number, first: first.get("key"), last: last.get("key"), rows }
         };
         Ok(rows.chunks(2).map(page).collect())
+    }
+
+    async fn query(&self, admin: &Admin, statement: &str) -> Result<Vec<Row>, Error> {
+        source::create_helper_functions(admin, WHAT, statement).await?;
+        let rows = admin.query_within(WHAT, Operation::Operate, SCAN_TIMEOUT, statement, &[]).await;
+        rows.map_err(|error| with_select_grants(admin, error, std::slice::from_ref(&self.outbox)))
+    }
+
+    async fn count(&self, admin: &Admin, condition: &str) -> Result<u64, Error> {
+        let statement = format!("select count(*) from {} o where {condition}", self.outbox.from());
+        Ok(self.query(admin, &statement).await?[0].get::<_, i64>(0).cast_unsigned())
     }
 
     fn key_text(&self) -> String {
@@ -280,7 +453,7 @@ impl Table {
             format!("({key}) >= ({first}) and ({key}) <= ({last})")
         };
         // The planner does not recognize a comparison of several columns as a narrow range.
-        let mut terms = vec![is_between(1), self.condition.clone(), is_wanted.to_owned()];
+        let mut terms = vec![is_between(1), self.conditions.selected.clone(), is_wanted.to_owned()];
         terms.extend((self.key.len() > 1).then(|| is_between(self.key.len())));
         let statement = format!(
             "select {}, {} as key_text, {more} from {} o where {}",
@@ -293,18 +466,16 @@ impl Table {
     }
 }
 
-/// Chooses [`Table::key`].
-async fn key(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<Vec<String>, Error> {
+/// Returns the columns of a unique index that can serve as [`Table::key`].
+async fn key(admin: &Admin, target: &RelayTarget, outbox: &Outbox) -> Result<Option<Vec<String>>, Error> {
     let column = |name: &String| {
         outbox.find_column(name).filter(|it| it.type_id < FIRST_USER_OID).map(Column::reference)
     };
     let key = TableKey::find_unique(admin, target, outbox).await?.filter(|key| key.lookup == Lookup::Index);
-    let columns = key.and_then(|key| key.columns.key.iter().map(column).collect());
-    Ok(columns.unwrap_or_else(|| vec!["o.ctid".to_owned(), "o.tableoid".to_owned()]))
+    Ok(key.and_then(|key| key.columns.key.iter().map(column).collect()))
 }
 
-/// SQL expressions for the event time and the due time of the row `o`. Each is null if the table has no such column.
-fn times(outbox: &Outbox) -> (String, String) {
-    let typed = |time: Option<String>| format!("({})::timestamptz", time.as_deref().unwrap_or("null"));
-    (typed(outbox.time()), typed(outbox.due_time()))
+/// An SQL expression for [`ScannedRow::id`]. For some types, it differs from the text that the relay receives.
+fn selectable_id(outbox: &Outbox) -> String {
+    format!("({})::text", outbox.part_value(Role::Id))
 }

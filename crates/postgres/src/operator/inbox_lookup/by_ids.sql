@@ -1,11 +1,6 @@
--- Reads the rows of the consumer $1 that have one of the message ids $2. The source comes before the id in the primary key,
--- so each id is looked up for each of the consumer's sources.
-with recursive sources (name) as (
-    (select source from postrider.inbox where consumer = $1 order by consumer, source limit 1)
-    union all
-    select following.source from sources, lateral (
-        select source from postrider.inbox where consumer = $1 and source > name
-        order by consumer, source limit 1) following)
-select i.message_id, i.status
-from sources, unnest($2::text[]) given (id), lateral (
-    select message_id, status from postrider.inbox where consumer = $1 and source = name and message_id = id limit 1) i
+-- Reads the rows of the consumer $1 that have one of the message ids $2 and one of the sources $3. A row with the note $4
+-- stands for any content.
+select i.message_id, i.status, (date_part('epoch', i.completed_at) * 1000000)::bigint as completed_us,
+    case when i.last_error is distinct from $4 then i.content_sha256 end as sha256
+from unnest($3::text[]) sources (name), unnest($2::text[]) given (id), lateral (
+    select * from postrider.inbox where consumer = $1 and source = name and message_id = id limit 1) i

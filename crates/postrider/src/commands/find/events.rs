@@ -170,8 +170,7 @@ fn due_at(due_us: i64) -> String {
 /// Decides the state of an event that has no quarantine row.
 fn judge(event: &mut Event, row: &FoundRow, due_us: Option<i64>, now_us: i64, config: &Config) {
     let replay = Some(format!("if a consumer lacks it: {REPLAY}")).filter(|_| event.id.is_some());
-    let is_cancelled =
-        row.cancelled_us.zip(due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us);
+    let is_cancelled = row.is_cancelled_before(due_us);
     let has_filter = !config.outbox.only.is_empty();
     let is_early = due_us.is_some_and(|due_us| due_us > now_us);
     let (state, detail, next_step) = match &row.proof {

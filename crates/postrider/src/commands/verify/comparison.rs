@@ -1,40 +1,24 @@
-//! Counts the events, one page at a time. Only those that the inbox lacks are examined as `find` does, which costs far more.
+//! Collects the evidence for each event and counts the verdicts, one page at a time. Only the events that the inbox lacks are
+//! examined as `find` does, which costs far more.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
 
 use postrider_postgres::Admin;
-use postrider_postgres::internal::FoundRow;
-use postrider_postgres::internal::operator::{InboxLookup, InboxState, Page, Scan, ScannedRow, Standing};
+use postrider_postgres::internal::operator::{InboxLookup, InboxState, InboxTrace, Page, Scan, ScannedRow};
+use serde::Serialize;
 
+use super::doubts::Doubts;
 use super::expected::{Expected, Subscription};
-use super::fix::{Fix, Missing};
+use super::fix::MissingEvents;
+use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
 use crate::commands::find::events::{self, RowReader};
-use crate::commands::find::{Event, State, outstanding_events};
+use crate::commands::find::{Event, outstanding_events};
 use crate::config::Config;
 
-/// How an expected event counts. The texts complete a phrase such as "3 deferred".
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Handled,
-    Waiting(&'static str),
-    Missing,
-    Unknown(&'static str),
-}
-
-pub(super) const PRUNED: &str = "possibly pruned from the inbox";
-
-impl From<InboxState> for Verdict {
-    fn from(state: InboxState) -> Self {
-        match state {
-            InboxState::Completed => Self::Handled,
-            InboxState::Deferred => Self::Waiting("deferred"),
-            InboxState::Failed => Self::Waiting("failed"),
-            InboxState::Begun => Self::Waiting("in progress"),
-        }
-    }
-}
+const GRACE_POLL: Duration = Duration::from_millis(250);
 
 /// The result of a comparison.
 #[derive(Default)]
@@ -42,10 +26,23 @@ pub(super) struct Outcome {
     pub(super) handled: u64,
     pub(super) waiting: BTreeMap<&'static str, u64>,
     pub(super) unknown: BTreeMap<&'static str, u64>,
-    /// All missing events.
-    pub(super) fix: Fix,
-    /// The latest missing events, up to `--limit`.
-    pub(super) events: Vec<Event>,
+    /// The waiting and unknown events that do not pass `--strict`.
+    pub(super) unproven: BTreeMap<&'static str, u64>,
+    /// The first of them, up to `--limit`.
+    pub(super) unproven_events: Vec<Unproven>,
+    pub(super) missing: MissingEvents,
+    /// The latest missing events, up to `--limit`, each with the number of its table and its value for `--id`.
+    pub(super) events: Vec<(Event, usize, String)>,
+    /// Why the comparison as a whole proves nothing.
+    pub(super) doubts: Vec<String>,
+}
+
+/// An element of `unproven_events` in the output of `--json`.
+#[derive(Serialize)]
+pub(super) struct Unproven {
+    pub(super) id: Option<String>,
+    pub(super) message_id: Option<String>,
+    pub(super) reason: &'static str,
 }
 
 pub(super) struct Comparison<'a> {
@@ -56,62 +53,102 @@ pub(super) struct Comparison<'a> {
     subscription: Subscription<'a>,
     reader: RowReader,
     limit: usize,
+    skew_us: i64,
+    /// Until this time, the comparison waits for an event that the consumer has not completed.
+    grace_until: Instant,
     /// This becomes false if the relay at `http.listen` does not answer, so that later pages do not wait for it.
     asks_relay: Cell<bool>,
+    doubts: Doubts,
     outcome: Outcome,
 }
 
 impl<'a> Comparison<'a> {
-    pub(super) fn new(
+    pub(super) async fn begin(
         admin: &'a Admin,
         config: &'a Config,
         args: &'a Verify,
         scan: &'a Scan<'a>,
         inbox: &'a InboxLookup<'a>,
-    ) -> Self {
-        Self {
+        grace: Duration,
+    ) -> anyhow::Result<Self> {
+        let types = if args.strict { &args.filter.types[..] } else { &[] };
+        Ok(Self {
             admin,
             config,
             scan,
             inbox,
-            subscription: Subscription::new(config, &args.bind),
+            subscription: Subscription::new(config, &args.bind, types),
             reader: RowReader::new(config, false),
             limit: args.limit as usize,
+            skew_us: inbox.clock_skew_us(admin).await?,
+            grace_until: Instant::now() + grace,
             asks_relay: Cell::new(true),
+            doubts: Doubts::default(),
             outcome: Outcome::default(),
-        }
+        })
     }
 
-    pub(super) fn finish(mut self) -> Outcome {
-        if self.scan.table_without_times().is_some() {
-            self.outcome.fix.forbid_period();
-        }
-        self.outcome
+    pub(super) fn finish(self) -> Outcome {
+        Outcome { doubts: self.doubts.explain(&self.subscription, self.inbox.sources()), ..self.outcome }
     }
 
     pub(super) async fn add(&mut self, page: &Page) -> anyhow::Result<()> {
-        let rows = self
-            .scan
-            .read(page, |row, scanned, now_us| (scanned, self.subscription.expected(row, now_us)))
-            .await?;
-        let mut wanted = Vec::new();
-        for (row, expected) in rows {
-            match expected? {
-                Some(expected) => wanted.push((row, expected)),
-                None => self.count(&row, None),
-            }
+        let rows = self.scan.read(page, |row, scanned, now_us| {
+            self.subscription.expected(row, &scanned, now_us).map(|expected| (scanned, expected))
+        });
+        let rows = rows.await?.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && (rows.len() as u64) < page.rows;
+        for (row, expected) in &rows {
+            self.doubts.observe(row, expected);
         }
-        let ids: Vec<_> =
-            wanted.iter().flat_map(|(_, expected)| &expected.message_ids).map(String::as_str).collect();
-        let states = self.inbox.states(&ids).await?;
+        let (wanted, rejected): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(|(_, expected)| expected.is_wanted);
+        if self.subscription.has_unmatched() && self.doubts.received_but_rejected.is_none() {
+            self.doubts.received_but_rejected = self.traces(&rejected).await?.into_keys().min();
+        }
+        for (row, expected) in &rejected {
+            self.count(row, expected, Verdict::Unexpected);
+        }
+
+        let traces = self.settled_traces(&wanted).await?;
         let mut absent = HashMap::new();
         for (row, expected) in wanted {
-            match expected.message_ids.iter().filter_map(|id| states.get(id)).max() {
-                Some(state) => self.count(&row, Some((*state).into())),
+            let found = expected.messages.iter().filter_map(|it| Some((traces.get(&it.id)?, it.sha256)));
+            match found.max() {
+                Some((trace, sha256)) => {
+                    self.count(&row, &expected, self.judge(&row, present(trace, sha256)))
+                }
                 None => drop(absent.insert(row.key.clone(), (row, expected))),
             }
         }
         if absent.is_empty() { Ok(()) } else { self.add_absent(page, &absent).await }
+    }
+
+    async fn traces(&self, rows: &[(ScannedRow, Expected)]) -> anyhow::Result<HashMap<String, InboxTrace>> {
+        let ids: Vec<_> =
+            rows.iter().flat_map(|(_, expected)| &expected.messages).map(|it| &*it.id).collect();
+        Ok(self.inbox.traces(&ids).await?)
+    }
+
+    /// Like [`Self::traces`], but waits for the events that may be on their way.
+    async fn settled_traces(
+        &self,
+        rows: &[(ScannedRow, Expected)],
+    ) -> anyhow::Result<HashMap<String, InboxTrace>> {
+        loop {
+            let traces = self.traces(rows).await?;
+            let is_settled = |(_, expected): &(_, Expected)| {
+                expected
+                    .messages
+                    .iter()
+                    .filter_map(|it| traces.get(&it.id))
+                    .any(|it| it.state >= InboxState::Deferred)
+            };
+            if Instant::now() >= self.grace_until || rows.iter().all(is_settled) {
+                return Ok(traces);
+            }
+            tokio::time::sleep(GRACE_POLL).await;
+        }
     }
 
     /// Counts the events that the inbox lacks. `absent` has them by the keys of their rows.
@@ -130,6 +167,7 @@ impl<'a> Comparison<'a> {
             .scan
             .examine(page, absent.keys(), |row, now_us| mapped.push(self.reader.read(row, now_us)), ask_relay)
             .await?;
+        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && examined.len() < absent.len();
         let mapped = mapped.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
         let is_filtered: Vec<_> = mapped.iter().map(|row| row.is_filtered).collect();
         let mut events = events::collect(self.admin, self.config, &found, mapped, false).await?;
@@ -137,90 +175,72 @@ impl<'a> Comparison<'a> {
         // A stored message has another id than its row if it was corrected, or if the configuration has changed.
         let stored = events.iter().filter(|event| event.stored_at.is_some());
         let stored_ids: Vec<_> = stored.filter_map(|event| event.message_id.as_deref()).collect();
-        let states = self.inbox.states(&stored_ids).await?;
-        let may_be_pruned = self.inbox.pruned().await?;
+        let traces = self.inbox.traces(&stored_ids).await?;
+        let retained = self.inbox.retained().await?;
 
         for (at, event) in events.into_iter().enumerate() {
             let (found_row, examined) = (&found.rows[at], &examined[at]);
             let (row, expected) = &absent[&examined.key];
-            let is_for_others = expected.lacks_key
-                && !event.routes.is_empty()
+            let is_for_others = !event.routes.is_empty()
                 && !event.routes.iter().any(|route| self.subscription.matches(&route.routing_key));
-            let verdict = match event.message_id.as_ref().and_then(|id| states.get(id)) {
-                Some(state) => Some((*state).into()),
-                None if is_for_others => None,
-                None => judge(&Absent {
-                    state: event.state,
-                    is_stored: event.stored_at.is_some(),
-                    standing: examined.standing,
-                    row: found_row,
-                    due_us: expected.due_us,
-                    now_us: found.now_us,
-                    has_filter: !self.config.outbox.only.is_empty(),
-                    may_be_pruned: may_be_pruned(examined.earliest_us),
-                }),
+            let absent = Absent {
+                state: event.state,
+                standing: examined.standing,
+                is_stored: event.stored_at.is_some(),
+                is_stored_for_others: event.stored_at.is_some() && is_for_others,
+                is_outstanding: examined.is_outstanding,
+                is_cancelled: found_row.is_cancelled_before(expected.due_us),
+                has_id: row.id.as_ref().is_some_and(|id| !id.is_empty()),
+                has_filter: !self.config.outbox.only.is_empty(),
+                may_have_changed: examined.may_have_changed,
+                due_us: expected.due_us,
+                now_us: found.now_us,
+                retained,
             };
-            if verdict == Some(Verdict::Missing) {
-                let id = found_row.id.as_deref().unwrap_or_default();
-                let missing =
-                    Missing { id, inserted_us: found_row.inserted_us, is_filtered: is_filtered[at] };
-                self.outcome.fix.add_missing(row, expected, &missing);
-                self.outcome.events.push(event);
-            } else if event.state != State::Filtered {
-                self.count(row, verdict);
+            let verdict = match event.message_id.as_ref().and_then(|id| traces.get(id)) {
+                Some(trace) => self.judge(row, present(trace, None)),
+                None if is_for_others && expected.lacks_key => Verdict::Unexpected,
+                None => self.judge(row, Record::Absent(absent)),
+            };
+            if verdict == Verdict::Missing {
+                self.outcome.missing.add(page.table, row, expected, is_filtered[at]);
+                self.outcome.events.push((event, page.table, row.id.clone().unwrap_or_default()));
             }
+            self.count(row, expected, verdict);
         }
         let events = &mut self.outcome.events;
-        events.sort_by(|one, other| one.time.cmp(&other.time));
+        events.sort_by(|(one, ..), (other, ..)| one.time.cmp(&other.time));
         events.drain(..events.len().saturating_sub(self.limit));
         Ok(())
     }
 
-    /// Counts an event that is not missing. It has no verdict if the consumer is not to get it.
-    fn count(&mut self, row: &ScannedRow, verdict: Option<Verdict>) {
-        let Outcome { handled, waiting, unknown, fix, .. } = &mut self.outcome;
-        match verdict {
-            Some(Verdict::Handled) => return *handled += 1,
-            Some(Verdict::Waiting(why)) => *waiting.entry(why).or_default() += 1,
-            Some(Verdict::Unknown(why)) => *unknown.entry(why).or_default() += 1,
-            Some(Verdict::Missing) | None => {}
+    fn judge(&self, row: &ScannedRow, record: Record) -> Verdict {
+        judge(&Evidence { age: row.age, skew_us: self.skew_us, record })
+    }
+
+    fn count(&mut self, row: &ScannedRow, expected: &Expected, verdict: Verdict) {
+        let outcome = &mut self.outcome;
+        let (counts, reason) = match verdict {
+            Verdict::Handled => return outcome.handled += 1,
+            Verdict::Missing => return,
+            Verdict::Unexpected => return outcome.missing.avoid(row),
+            Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut outcome.waiting, reason),
+            Verdict::Unknown(reason) => (&mut outcome.unknown, reason),
+        };
+        *counts.entry(reason).or_default() += 1;
+        outcome.missing.avoid(row);
+        if !verdict.is_accounted_for() {
+            *outcome.unproven.entry(reason).or_default() += 1;
+            if outcome.unproven_events.len() < self.limit {
+                let message_id = expected.messages.first().map(|message| message.id.clone());
+                outcome.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
+            }
         }
-        fix.avoid(row);
     }
 }
 
-/// What is known about an event of which the inbox has no trace.
-struct Absent<'a> {
-    state: State,
-    is_stored: bool,
-    standing: Standing,
-    row: &'a FoundRow,
-    due_us: Option<i64>,
-    now_us: i64,
-    has_filter: bool,
-    may_be_pruned: bool,
-}
-
-/// Returns `None` if the event is not expected.
-fn judge(event: &Absent<'_>) -> Option<Verdict> {
-    let is_cancelled =
-        event.row.cancelled_us.zip(event.due_us).is_some_and(|(cancelled_us, due_us)| cancelled_us < due_us);
-    Some(match (event.state, event.standing) {
-        (State::Cancelled | State::Discarded | State::Filtered, _) => return None,
-        // `find` cannot say whether such an event was sent in spite of its cancellation.
-        (State::Unknown, _) if is_cancelled || event.is_stored => return None,
-        (State::Waiting, _) => Verdict::Waiting("spilled"),
-        (State::Scheduled, _) => Verdict::Waiting("scheduled"),
-        (State::Quarantined, _) => Verdict::Waiting("quarantined"),
-        (State::Pending, _) | (State::Unknown, Standing::Ahead) => Verdict::Waiting("pending"),
-        _ if event.may_be_pruned => Verdict::Unknown(PRUNED),
-        _ if event.row.id.as_deref().is_none_or(str::is_empty) => Verdict::Unknown("without an id"),
-        _ if event.is_stored => Verdict::Missing,
-        (_, Standing::Older) => Verdict::Unknown("possibly older than the relay"),
-        (_, Standing::Updated) if event.has_filter => Verdict::Unknown("possibly filtered before an update"),
-        _ if event.due_us.is_some_and(|due_us| due_us > event.now_us) => {
-            Verdict::Unknown("not due, and not stored")
-        }
-        _ => Verdict::Missing,
-    })
+/// `sha256` is the hash of the event's body.
+fn present(trace: &InboxTrace, sha256: Option<[u8; 32]>) -> Record {
+    let has_other_body = trace.sha256.zip(sha256).is_some_and(|(handled, own)| handled != own);
+    Record::Present { state: trace.state, completed_us: trace.completed_us, has_other_body }
 }

@@ -1,7 +1,9 @@
 //! Decides which messages of an outbox row a consumer should get.
 
 use postrider_postgres::internal::OutboxRow;
+use postrider_postgres::internal::operator::ScannedRow;
 use postrider_relay::{Change, MappingSettings, Message, Position};
+use sha2::{Digest as _, Sha256};
 
 use crate::commands::selection::RowMapper;
 use crate::config::{Config, build};
@@ -11,13 +13,21 @@ use crate::http_client::queue_finder::matches_topic;
 pub(super) struct Subscription<'a> {
     mapper: RowMapper,
     patterns: &'a [String],
+    /// The values of `--type`, if the scan has not applied them.
+    types: &'a [String],
+    /// The patterns and types that no row has matched so far.
+    pub(super) unmatched_patterns: Vec<&'a str>,
+    pub(super) unmatched_types: Vec<&'a str>,
 }
 
-/// An event that the consumer should get, unless it is filtered or withdrawn.
+/// The messages of an event.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about one event")]
 pub(super) struct Expected {
-    /// The ids of the messages that match. The consumer needs only one of them.
-    pub(super) message_ids: Vec<String>,
+    /// The consumer should get the event, unless it is filtered or withdrawn.
+    pub(super) is_wanted: bool,
+    /// The messages that match, of which the consumer needs only one. If none matches, these are all of them.
+    pub(super) messages: Vec<ExpectedMessage>,
     /// One of them belongs to an additional route, which `replay --queue` does not send.
     pub(super) has_extra_route: bool,
     /// The row gives no routing key, so only a stored message can say where the event went.
@@ -26,11 +36,20 @@ pub(super) struct Expected {
     pub(super) due_us: Option<i64>,
 }
 
+pub(super) struct ExpectedMessage {
+    pub(super) id: String,
+    /// The hash of its body, unless the row cannot be mapped.
+    pub(super) sha256: Option<[u8; 32]>,
+}
+
 impl<'a> Subscription<'a> {
-    pub(super) fn new(config: &Config, patterns: &'a [String]) -> Self {
+    pub(super) fn new(config: &Config, patterns: &'a [String], types: &'a [String]) -> Self {
         Self {
             mapper: RowMapper::new(MappingSettings { only: Vec::new(), ..build::mapping(config) }),
             patterns,
+            types,
+            unmatched_patterns: patterns.iter().map(String::as_str).collect(),
+            unmatched_types: types.iter().map(String::as_str).collect(),
         }
     }
 
@@ -38,30 +57,49 @@ impl<'a> Subscription<'a> {
         self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_topic(pattern, routing_key))
     }
 
-    /// Returns `None` if the event is for other consumers.
-    pub(super) fn expected(&mut self, row: &OutboxRow, now_us: i64) -> anyhow::Result<Option<Expected>> {
+    pub(super) fn has_unmatched(&self) -> bool {
+        !(self.unmatched_patterns.is_empty() && self.unmatched_types.is_empty())
+    }
+
+    pub(super) fn expected(
+        &mut self,
+        row: &OutboxRow,
+        scanned: &ScannedRow,
+        now_us: i64,
+    ) -> anyhow::Result<Expected> {
         let committed_us = row.time_us.unwrap_or(now_us).min(now_us);
         let (change, due_us) = self.mapper.map(row, Position::default(), committed_us)?;
         let (first, further) = match &change {
             Change::Event(mapped) => (Ok(&mapped.message), &mapped.further),
             Change::Refused(refused) => (Err(refused), &refused.further),
-            _ => return Ok(None),
+            _ => return Ok(Expected::default()),
         };
-        let (mut expected, mut is_wanted) = (Expected { due_us, ..Expected::default() }, false);
+        let has_type =
+            self.types.is_empty() || scanned.event_type.as_ref().is_some_and(|it| self.types.contains(it));
+        self.unmatched_types.retain(|name| scanned.event_type.as_deref() != Some(name));
+        let (mut expected, mut rejected) = (Expected { due_us, ..Expected::default() }, Vec::new());
         for (at, result) in std::iter::once(first).chain(further.iter().map(Result::as_ref)).enumerate() {
             let (routing_key, id) = match result {
                 Ok(message) => (Some(message.routing_key()), Some(message.message_id())),
                 Err(refused) => (refused.draft.routing_key.as_deref(), refused.draft.message_id.as_deref()),
             };
-            if routing_key.is_none_or(|key| self.matches(key)) {
-                is_wanted = true;
-                expected.message_ids.extend(id.map(str::to_owned));
+            self.unmatched_patterns
+                .retain(|pattern| !routing_key.is_some_and(|key| matches_topic(pattern, key)));
+            if has_type && routing_key.is_none_or(|key| self.matches(key)) {
+                let sha256 = result.ok().map(|message| Sha256::digest(message.body()).into());
+                expected.is_wanted = true;
+                expected.messages.extend(id.map(|id| ExpectedMessage { id: id.to_owned(), sha256 }));
                 expected.has_extra_route |= at > 0;
                 expected.lacks_key |= routing_key.is_none();
                 expected.has_sequence_number |= result.is_ok_and(has_sequence_number);
+            } else {
+                rejected.extend(id.map(|id| ExpectedMessage { id: id.to_owned(), sha256: None }));
             }
         }
-        Ok(is_wanted.then_some(expected))
+        if !expected.is_wanted {
+            expected.messages = rejected;
+        }
+        Ok(expected)
     }
 }
 

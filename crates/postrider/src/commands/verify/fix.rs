@@ -1,226 +1,235 @@
-//! Builds the replay that sends every missing event.
+//! Builds the replays that send the missing events.
 //!
-//! A list of ids sends nothing else. A period is shorter, but `replay --queue` ignores the bindings, and a replay also sends
-//! discarded events and those that the inbox no longer remembers. A period is therefore chosen only if its other events are
-//! all handled, or if there are too many ids to keep.
+//! They name the events by id, in the order in which one replay would send them. A period takes the place of a long list if it
+//! selects nothing else. Beyond [`IDS_MAX`], a period may also select handled events, but at most as many as are missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
 
-use postrider_postgres::internal::operator::ScannedRow;
-use postrider_relay::internal::ShellCommand;
+use postrider_postgres::internal::EventFilter;
+use postrider_postgres::internal::operator::{Scan, ScannedRow};
+use postrider_relay::internal::{Quotes, ShellCommand};
 use postrider_relay::rfc3339_us;
 
 use super::expected::Expected;
-use crate::cli::EventFilter;
 
 /// Up to this many events are always named by their ids.
 const FEW: u64 = 50;
-/// These ids take about 10 MiB.
-const IDS_MAX: usize = 100_000;
+/// One run prints at most this many ids, which take about 4 MB.
+pub(super) const IDS_MAX: usize = 100_000;
 /// Linux limits one argument to 128 KiB, and `sh -c` takes a whole command as one.
 const COMMAND_BYTES: usize = 100_000;
 /// Bounds the memory if an application puts ids into its event types.
 const TYPES_MAX: usize = 1000;
 
-/// The first and the last of some times, in microseconds since the Unix epoch.
-type Period = (i64, i64);
+/// What the fix needs to know about the missing events.
+#[derive(Default)]
+pub(super) struct MissingEvents {
+    hasher: RandomState,
+    /// For each event, a hash of its table's number and its id.
+    hashes: Vec<u64>,
+    /// The first [`IDS_MAX`] ids.
+    ids: Vec<String>,
+    /// The times of the first and the last event, in microseconds since the Unix epoch.
+    pub(super) period: Option<(i64, i64)>,
+    /// A period and [`Self::types`] would not select every event.
+    needs_ids: bool,
+    types: BTreeSet<String>,
+    /// The types of the events that are neither missing nor handled. It is incomplete once it has [`TYPES_MAX`] elements.
+    avoided_types: BTreeSet<String>,
+    pub(super) needs: Needs,
+}
 
-/// The facts about a missing event that neither its [`ScannedRow`] nor [`Expected`] has.
-pub(super) struct Missing<'a> {
-    pub(super) id: &'a str,
-    pub(super) inserted_us: Option<i64>,
-    /// The row no longer matches `outbox.only`.
+/// What is true of at least one missing event.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Needs {
+    /// Its row no longer matches `outbox.only`.
     pub(super) is_filtered: bool,
+    pub(super) has_extra_route: bool,
+    pub(super) has_sequence_number: bool,
 }
 
+/// The commands that send the missing events.
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each says whether any of the events has some property")]
 pub(super) struct Fix {
-    pub(super) missing: u64,
-    /// The first [`IDS_MAX`] ids, each with the times by which it is sorted.
-    ids: Vec<(Option<i64>, Option<i64>, Box<str>)>,
-    period: Option<Period>,
-    /// A period would not select every missing event.
-    lacks_times: bool,
-    types: BTreeMap<String, EventType>,
-    /// [`Self::types`] is incomplete.
-    lacks_types: bool,
-    has_filtered: bool,
-    pub(super) has_extra_routes: bool,
-    pub(super) has_sequence_numbers: bool,
+    pub(super) commands: Vec<String>,
+    /// Another table has one of the ids too, so each command must name its table.
+    pub(super) names_tables: bool,
+    /// The commands send only the first [`IDS_MAX`] events.
+    pub(super) is_partial: bool,
 }
 
-#[derive(Default)]
-struct EventType {
-    is_missing: bool,
-    /// The period that contains the events which a replay should not send.
-    avoided: Option<Period>,
-}
-
-fn extend(period: &mut Option<Period>, time_us: i64) {
-    *period =
-        Some(period.map_or((time_us, time_us), |(first, last)| (first.min(time_us), last.max(time_us))));
-}
-
-impl Fix {
-    pub(super) fn add_missing(&mut self, row: &ScannedRow, expected: &Expected, missing: &Missing<'_>) {
-        self.missing += 1;
+impl MissingEvents {
+    pub(super) fn add(&mut self, table: usize, row: &ScannedRow, expected: &Expected, is_filtered: bool) {
+        let id = row.id.as_deref().unwrap_or_default();
+        self.hashes.push(self.hasher.hash_one((table, id)));
         if self.ids.len() < IDS_MAX {
-            self.ids.push((row.time_us, missing.inserted_us, missing.id.into()));
+            self.ids.push(id.to_owned());
         }
-        match row.time_us {
-            Some(time_us) => extend(&mut self.period, time_us),
-            None => self.lacks_times = true,
+        if let Some(time_us) = row.time_us {
+            let (first, last) = self.period.unwrap_or((time_us, time_us));
+            self.period = Some((first.min(time_us), last.max(time_us)));
         }
-        match self.event_type(row) {
-            Some(event_type) => event_type.is_missing = true,
-            None => self.lacks_types = true,
+        match row.event_type.as_ref().filter(|name| !name.is_empty() && self.types.len() < TYPES_MAX) {
+            Some(name) if row.time_us.is_some() => drop(self.types.insert(name.clone())),
+            _ => self.needs_ids = true,
         }
-        self.has_filtered |= missing.is_filtered;
-        self.has_extra_routes |= expected.has_extra_route;
-        self.has_sequence_numbers |= expected.has_sequence_number;
+        self.needs.is_filtered |= is_filtered;
+        self.needs.has_extra_route |= expected.has_extra_route;
+        self.needs.has_sequence_number |= expected.has_sequence_number;
     }
 
     /// Notes an event that is neither missing nor handled.
     pub(super) fn avoid(&mut self, row: &ScannedRow) {
-        if let Some((event_type, time_us)) = self.event_type(row).zip(row.time_us) {
-            extend(&mut event_type.avoided, time_us);
+        if let Some(name) = &row.event_type
+            && self.avoided_types.len() < TYPES_MAX
+            && !self.avoided_types.contains(name)
+        {
+            self.avoided_types.insert(name.clone());
         }
     }
 
-    /// Notes that `replay` refuses a period, because one of the tables has no event time.
-    pub(super) fn forbid_period(&mut self) {
-        self.lacks_times = true;
+    pub(super) fn len(&self) -> u64 {
+        self.hashes.len() as u64
     }
 
-    /// Returns `None` if `--type` cannot select the row, or if there are too many types.
-    fn event_type(&mut self, row: &ScannedRow) -> Option<&mut EventType> {
-        let name = row.event_type.as_ref().filter(|name| !name.is_empty())?;
-        if self.types.len() >= TYPES_MAX && !self.types.contains_key(name) {
-            self.lacks_types = true;
-            return None;
+    /// Completes `replay` to the commands that send the events.
+    pub(super) async fn fix(&mut self, scan: &Scan<'_>, replay: &ShellCommand) -> anyhow::Result<Fix> {
+        if self.hashes.is_empty() {
+            return Ok(Fix::default());
         }
-        Some(self.types.entry(name.clone()).or_default())
-    }
+        let is_partial = self.hashes.len() > self.ids.len();
+        let listed = EventFilter { ids: std::mem::take(&mut self.ids), ..EventFilter::default() };
+        let names_tables = have_shared_ids(scan, &listed).await?;
+        if let Some(period) = self.as_period().filter(|_| scan.table_without_times().is_none())
+            && scan.count_within(&period).await?.is_some_and(|rows| self.allows_period(rows))
+        {
+            let types = period.types.iter().map(|name| ("--type", name));
+            let bounds = [("--since", &period.since), ("--until", &period.until)];
+            let options =
+                types.chain(bounds.into_iter().filter_map(|(name, time)| Some((name, time.as_ref()?))));
+            let command = options.fold(replay.clone(), |command, (name, value)| command.option(name, value));
+            return Ok(Fix { commands: vec![command.to_string()], names_tables, is_partial: false });
+        }
 
-    /// The times of the first and the last missing event.
-    pub(super) fn period(&self) -> Option<Period> {
-        self.period
-    }
-
-    fn is_period_harmless(&self) -> bool {
-        let overlaps = |event_type: &EventType| {
-            let periods = self.period.zip(event_type.avoided).filter(|_| event_type.is_missing);
-            periods.is_some_and(|(missing, avoided)| missing.0 <= avoided.1 && avoided.0 <= missing.1)
+        self.hashes.sort_unstable();
+        let (mut events, mut seen) = (Vec::new(), HashSet::new());
+        let keep = |table: usize, id: &str| {
+            let hash = self.hasher.hash_one((table, id));
+            if events.len() < IDS_MAX && self.hashes.binary_search(&hash).is_ok() && seen.insert(hash) {
+                events.push((table, id.to_owned()));
+            }
         };
-        !(self.lacks_times || self.lacks_types || self.has_filtered || self.types.values().any(overlaps))
+        scan.in_sending_order((!is_partial).then_some(&listed), keep).await?;
+        let names_tables = names_tables
+            || is_partial && {
+                let ids = events.iter().map(|(_, id)| id.clone()).collect();
+                have_shared_ids(scan, &EventFilter { ids, ..EventFilter::default() }).await?
+            };
+        let runs = events.chunk_by(|(one, _), (other, _)| !names_tables || one == other);
+        let commands = runs.flat_map(|run| {
+            let replay = if names_tables { for_table(replay, scan, run[0].0) } else { replay.clone() };
+            by_ids(&replay, run.iter().map(|(_, id)| id.as_str()))
+        });
+        Ok(Fix { commands: commands.collect(), names_tables, is_partial })
     }
 
-    /// Whether the commands may also send events that the consumer should not get.
-    pub(super) fn sends_others(&self) -> bool {
-        self.missing > self.ids.len() as u64 && !self.is_period_harmless()
+    /// The filter that selects the period and the types of the events, if there are too many of them for a short list.
+    fn as_period(&self) -> Option<EventFilter> {
+        let (first, last) = self.period.filter(|_| self.len() > FEW && !self.needs_ids)?;
+        Some(EventFilter {
+            types: self.types.iter().cloned().collect(),
+            since: Some(rfc3339_us(first)?),
+            until: Some(rfc3339_us(last + 1)?),
+            ..EventFilter::default()
+        })
     }
 
-    /// Adds the options that the missing events need, apart from their selection, to a `replay` command.
-    pub(super) fn with_options(&self, replay: ShellCommand) -> ShellCommand {
-        if self.has_filtered { replay.flags("--include-filtered") } else { replay }
+    /// Whether that filter may be used if it selects this many rows, all of which were compared.
+    fn allows_period(&self, rows: u64) -> bool {
+        let others_are_handled =
+            self.avoided_types.len() < TYPES_MAX && self.types.is_disjoint(&self.avoided_types);
+        rows == self.len() || self.hashes.len() > IDS_MAX && others_are_handled && rows <= 2 * self.len()
     }
+}
 
-    /// Completes `replay` to the commands that send all missing events, in their order. `filter` has selected them.
-    pub(super) fn commands(
-        &mut self,
-        replay: impl Fn(&Self) -> ShellCommand,
-        filter: &EventFilter,
-    ) -> Vec<String> {
-        if self.sends_others() || self.missing > FEW && self.is_period_harmless() {
-            return vec![self.with_period(replay(self), filter).to_string()];
-        }
-        self.ids.sort();
-        // Each id has the option's name, two spaces and perhaps quotes around it.
-        let widest = self.ids.iter().map(|(.., id)| id.len()).max().unwrap_or(0) + 8;
-        let command = |ids: &[(_, _, Box<str>)]| {
-            ids.iter().fold(replay(self), |command, (.., id)| command.option("--id", id)).to_string()
-        };
-        self.ids.chunks((COMMAND_BYTES / widest).max(1)).map(command).collect()
+/// Whether `--id` would select one of these ids in several tables.
+async fn have_shared_ids(scan: &Scan<'_>, ids: &EventFilter) -> anyhow::Result<bool> {
+    let (mut tables, mut is_shared) = (HashMap::new(), false);
+    if scan.has_several_tables() {
+        let compare =
+            |table: usize, id: &str| is_shared |= *tables.entry(id.to_owned()).or_insert(table) != table;
+        scan.in_sending_order(Some(ids), compare).await?;
     }
+    Ok(is_shared)
+}
 
-    fn with_period(&self, replay: ShellCommand, filter: &EventFilter) -> ShellCommand {
-        let mut options: Vec<_> = filter.id.iter().map(|id| ("--id", id.clone())).collect();
-        options.extend(
-            filter.aggregate.iter().map(|key| ("--aggregate", <[&str; 2]>::from(key.parts()).join("/"))),
-        );
-        if self.lacks_types {
-            options.extend(filter.types.iter().map(|name| ("--type", name.clone())));
-        } else {
-            let types = self.types.iter().filter(|(_, event_type)| event_type.is_missing);
-            options.extend(types.map(|(name, _)| ("--type", name.clone())));
+/// Limits a replay to the table with this number.
+pub(super) fn for_table(replay: &ShellCommand, scan: &Scan<'_>, table: usize) -> ShellCommand {
+    replay.clone().option("--set", &format!("outbox.table={}", scan.table_name(table)))
+}
+
+/// Divides the ids among as few commands as possible, in their order.
+fn by_ids<'a>(replay: &ShellCommand, ids: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let (mut commands, mut command, mut bytes) = (Vec::new(), replay.clone(), 0);
+    for id in ids {
+        let more = " --id ".len() + Quotes::IfNeeded.around(id).len();
+        if bytes > 0 && bytes + more > COMMAND_BYTES {
+            commands.push(std::mem::replace(&mut command, replay.clone()).to_string());
+            bytes = 0;
         }
-        if let Some((first, last)) = self.period.filter(|_| !self.lacks_times) {
-            options.extend(rfc3339_us(first).map(|time| ("--since", time)));
-            options.extend(rfc3339_us(last + 1).map(|time| ("--until", time)));
-        }
-        if options.is_empty() {
-            return replay.flags("--all");
-        }
-        options.iter().fold(replay, |command, (name, value)| command.option(name, value))
+        (command, bytes) = (command.option("--id", id), bytes + more);
     }
+    commands.extend((bytes > 0).then(|| command.to_string()));
+    commands
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser as _;
+    use postrider_postgres::internal::operator::Age;
 
     use super::*;
-    use crate::cli::{Cli, Command};
 
     fn row(event_type: &str, second: i64) -> ScannedRow {
         ScannedRow {
             key: String::new(),
+            id: Some(second.to_string()),
             event_type: Some(event_type.to_owned()),
             time_us: Some(second * 1_000_000),
+            age: Age::default(),
         }
     }
 
-    /// The events 1 to `count` are missing, and have that second as their time. They are found in reverse order.
-    fn fix_for(count: i64) -> Fix {
-        let mut fix = Fix::default();
-        for number in (1..=count).rev() {
-            let missing = Missing { id: &number.to_string(), inserted_us: None, is_filtered: false };
-            fix.add_missing(&row("placed", number), &Expected::default(), &missing);
+    fn missing(count: i64) -> MissingEvents {
+        let mut missing = MissingEvents::default();
+        for second in 1..=count {
+            missing.add(0, &row("placed", second), &Expected::default(), false);
         }
-        fix
-    }
-
-    fn commands(fix: &mut Fix) -> Vec<String> {
-        let cli = Cli::parse_from(["postrider", "verify", "--consumer", "c", "--aggregate", "order/4"]);
-        let Command::Verify(args) = cli.command else { panic!("another command") };
-        fix.commands(|_| ShellCommand::new("replay"), &args.filter)
+        missing
     }
 
     #[test]
-    fn a_period_is_replayed_only_if_it_selects_nothing_that_is_to_be_avoided() {
-        assert_eq!(commands(&mut fix_for(0)), [""; 0]);
-        assert_eq!(commands(&mut fix_for(2)), ["replay --id 1 --id 2"]);
-        let mut fix = fix_for(59);
-        fix.avoid(&row("paid", 30));
-        fix.avoid(&row("placed", 60));
-        let period = "--since 1970-01-01T00:00:01.000000Z --until 1970-01-01T00:00:59.000001Z";
-        assert_eq!(commands(&mut fix), [format!("replay --aggregate order/4 --type placed {period}")]);
-        fix.avoid(&row("placed", 59));
-        assert_eq!(commands(&mut fix)[0].matches("--id").count(), 59);
+    fn a_period_selects_other_events_only_in_place_of_an_endless_list() {
+        assert_eq!(missing(50).as_period(), None);
+        let period = missing(60).as_period().expect("a period");
+        assert_eq!(period.since.as_deref(), Some("1970-01-01T00:00:01.000000Z"));
+        assert_eq!(period.until.as_deref(), Some("1970-01-01T00:01:00.000001Z"));
+        assert!(missing(60).allows_period(60) && !missing(60).allows_period(61));
+
+        let mut many = missing(100_001);
+        many.avoid(&row("paid", 7));
+        assert!(many.allows_period(200_002) && !many.allows_period(200_003));
+        many.avoid(&row("placed", 7));
+        assert!(many.allows_period(100_001) && !many.allows_period(100_002));
     }
 
     #[test]
-    fn a_long_list_is_split_in_order_and_an_endless_one_is_given_up() {
-        let mut fix = fix_for(20_000);
-        fix.avoid(&row("placed", 7));
-        let lines = commands(&mut fix);
-        assert!(lines.len() > 1 && lines.iter().all(|line| line.len() <= COMMAND_BYTES));
-        let ids = lines.iter().flat_map(|line| line.split(" --id ").skip(1));
-        assert!(ids.eq((1..=20_000).map(|id| id.to_string())) && !fix.sends_others());
-
-        let mut fix = fix_for(100_001);
-        fix.avoid(&row("placed", 7));
-        assert!(fix.sends_others() && commands(&mut fix)[0].contains("--since"));
+    fn a_long_list_is_split_in_order() {
+        let ids: Vec<_> = (1..=20_000).rev().map(|id| id.to_string()).collect();
+        let commands = by_ids(&ShellCommand::new("replay"), ids.iter().map(String::as_str));
+        assert!(
+            commands.len() > 1 && commands.iter().all(|line| line.len() <= "replay".len() + COMMAND_BYTES)
+        );
+        assert!(commands.iter().flat_map(|line| line.split(" --id ").skip(1)).eq(&ids));
     }
 }

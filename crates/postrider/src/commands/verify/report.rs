@@ -9,32 +9,46 @@ use postrider_relay::internal::ShellCommand;
 use postrider_relay::rfc3339_us;
 use serde::Serialize;
 
-use super::comparison::{Outcome, PRUNED};
-use super::fix::Fix;
+use super::comparison::{Outcome, Unproven};
+use super::fix::{Fix, IDS_MAX, for_table};
+use super::verdict::{OLDER, PRUNED};
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
-use crate::output::table::{count, escape};
+use crate::config::Loaded;
+use crate::output::table::{Table, count, escape, escape_or_dash};
 
 /// The output of `--json`.
 #[derive(Serialize)]
 pub(super) struct Report {
     handled: u64,
     waiting: u64,
-    pub(super) missing: u64,
+    missing: u64,
     unknown: u64,
     /// The latest missing events.
-    events: Vec<Event>,
+    pub(super) events: Vec<Event>,
     /// The commands that send all missing events.
     next_steps: Vec<String>,
     /// Null without `--queue`, or if the broker has not reported the queue's length.
     queue: Option<Queue>,
     since: Option<String>,
     until: Option<String>,
+    /// Only with `--strict`.
+    #[serde(flatten)]
+    strict: Option<Strict>,
     #[serde(skip)]
     outcome: Outcome,
+    #[serde(skip)]
+    fix: Fix,
     /// The replay goes to the consumer's queue, whatever its bindings.
     #[serde(skip)]
     is_direct: bool,
+}
+
+#[derive(Serialize)]
+struct Strict {
+    /// How many of the waiting and unknown events do not pass.
+    unproven: u64,
+    unproven_events: Vec<Unproven>,
 }
 
 #[derive(Serialize)]
@@ -44,52 +58,68 @@ struct Queue {
 }
 
 impl Report {
-    pub(super) fn new(
+    /// `period` has the times of `--since` and `--until`.
+    pub(super) async fn new(
         mut outcome: Outcome,
+        loaded: &Loaded,
         args: &Verify,
+        scan: &Scan<'_>,
         length: Option<QueueLength>,
-        since: Option<String>,
-        until: Option<String>,
-    ) -> Self {
-        let queue = args.queue.as_ref().filter(|_| !outcome.fix.has_extra_routes);
-        let hash_exchange = length.as_ref().and_then(|length| length.hash_exchange.as_ref());
-        let replay = |fix: &Fix| {
-            let replay = ShellCommand::new("postrider replay");
-            fix.with_options(match (queue, hash_exchange) {
-                (Some(_), Some(exchange)) => replay.option("--exchange", exchange),
-                (Some(queue), None) => replay.option("--queue", queue),
-                (None, _) => replay,
-            })
+        (since, until): (Option<String>, Option<String>),
+    ) -> anyhow::Result<Self> {
+        let needs = outcome.missing.needs;
+        // Without --bind, the missing events include those that the queue's bindings keep out on purpose.
+        let queue = args.queue.as_ref().filter(|_| !args.bind.is_empty() && !needs.has_extra_route);
+        let replay = loaded.options.add_to(ShellCommand::new("postrider replay"));
+        let replay = match (queue, length.as_ref().and_then(|length| length.hash_exchange.as_ref())) {
+            (Some(_), Some(exchange)) => replay.option("--exchange", exchange),
+            (Some(queue), None) => replay.option("--queue", queue),
+            (None, _) => replay,
         };
-        let mut events = std::mem::take(&mut outcome.events);
-        for event in &mut events {
-            event.next_step = event.id.as_ref().map(|id| replay(&outcome.fix).option("--id", id).to_string());
-        }
-        Self {
+        let replay = if needs.is_filtered { replay.flags("--include-filtered") } else { replay };
+        let mut fix = outcome.missing.fix(scan, &replay).await?;
+        let with_step = |(mut event, table, id): (Event, usize, String)| {
+            let replay = if fix.names_tables { for_table(&replay, scan, table) } else { replay.clone() };
+            event.next_step = Some(replay.option("--id", &id).to_string());
+            event
+        };
+        let events = outcome.events.drain(..).map(with_step).collect();
+        let strict = Strict {
+            unproven: outcome.unproven.values().sum(),
+            unproven_events: std::mem::take(&mut outcome.unproven_events),
+        };
+        Ok(Self {
             handled: outcome.handled,
             waiting: outcome.waiting.values().sum(),
-            missing: outcome.fix.missing,
+            missing: outcome.missing.len(),
             unknown: outcome.unknown.values().sum(),
             events,
-            next_steps: outcome.fix.commands(replay, &args.filter),
+            next_steps: std::mem::take(&mut fix.commands),
             queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
             since,
             until,
+            strict: args.strict.then_some(strict),
             outcome,
+            fix,
             is_direct: queue.is_some(),
-        }
+        })
+    }
+
+    pub(super) fn passes(&self) -> bool {
+        self.missing == 0 && self.strict.as_ref().is_none_or(|strict| strict.unproven == 0)
+    }
+
+    /// The last line of the output, which says what the comparison has not proved.
+    pub(super) fn unproven(&self) -> Option<String> {
+        let events = Some(parts(&self.outcome.unproven)).filter(|events| !events.is_empty());
+        let all: Vec<_> = events.into_iter().chain(self.outcome.doubts.iter().cloned()).collect();
+        let advice = if self.strict.is_some() { "" } else { " (--strict would fail)" };
+        (!all.is_empty()).then(|| escape(&format!("unproven{advice}: {}", all.join(". Also, "))))
     }
 
     pub(super) fn page(&self) -> String {
-        let parts = |counts: &BTreeMap<&str, u64>| {
-            counts
-                .iter()
-                .map(|(why, number)| format!("{} {why}", HumanCount(*number)))
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
         let second = |time_us| rfc3339_us(time_us).and_then(|time| Some(time.get(..19)?.to_owned() + "Z"));
-        let period = self.outcome.fix.period();
+        let period = self.outcome.missing.period;
         let period = period
             .and_then(|(first, last)| Some(format!("between {} and {}", second(first)?, second(last)?)));
         let mut lines = vec![
@@ -108,12 +138,27 @@ impl Report {
         if !self.events.is_empty() {
             page.extend(["\n", &find::table(&self.events), "\n"]);
         }
+        if let Some(strict) = self.strict.as_ref().filter(|strict| strict.unproven > 0) {
+            let cells = |event: &Unproven| {
+                let [id, message_id] = [&event.id, &event.message_id].map(|id| escape_or_dash(id.as_deref()));
+                vec![id, message_id, event.reason.to_owned()]
+            };
+            let rows: Vec<_> = strict.unproven_events.iter().map(cells).collect();
+            let gap = if self.events.is_empty() { "\n" } else { "" };
+            page.extend([gap, &Table::new(&["id", "message id", "unproven"]).render(&rows), "\n"]);
+        }
         page.extend(self.next_steps.iter().map(|step| format!("next: {}\n", escape(step))));
         page
     }
 
     /// What an operator needs to know in order to judge the result, or before running its commands.
-    pub(super) fn remarks(&self, scan: &Scan<'_>, inbox: &InboxLookup<'_>) -> Vec<String> {
+    pub(super) fn remarks(
+        &self,
+        loaded: &Loaded,
+        args: &Verify,
+        scan: &Scan<'_>,
+        inbox: &InboxLookup<'_>,
+    ) -> Vec<String> {
         let mut remarks = Vec::new();
         let mut add = |applies: bool, remark: &str| remarks.extend(applies.then(|| remark.to_owned()));
         add(
@@ -124,15 +169,20 @@ impl Report {
             self.outcome.unknown.contains_key(PRUNED) && !inbox.knows_window(),
             "more events may be unknown than necessary, because the role may not read postrider.inbox_window",
         );
+        add(
+            args.strict && self.outcome.unknown.contains_key(OLDER),
+            "to leave out the rows from before the relay, give --since with the time of its set-up, which is created_at \
+             in postrider.relay",
+        );
         if self.missing == 0 {
             return remarks;
         }
-        let fix = &self.outcome.fix;
         add(
             self.missing > self.events.len() as u64,
             &format!(
-                "showing only the last {}; the replay sends all",
-                count(self.events.len() as u64, "missing event")
+                "showing only the last {}{}",
+                count(self.events.len() as u64, "missing event"),
+                if self.fix.is_partial { "" } else { "; the replay sends all" }
             ),
         );
         add(
@@ -145,18 +195,30 @@ impl Report {
              may not be missing",
         );
         add(
-            fix.has_sequence_numbers,
+            self.outcome.missing.needs.has_sequence_number,
             "a consumer that checks sequence numbers skips an event as stale once its aggregate is past it; such an event \
-             stays missing after a replay",
+             stays missing after a replay, until you accept its loss with postrider inbox discard --remember",
         );
         add(
             !self.is_direct,
             "the replay takes the events' own routes, so check the bindings of the consumer's queue first",
         );
         add(
-            fix.sends_others(),
-            "there are too many missing events to list, so the replay may also send discarded events, pruned ones and \
-             those of other consumers; verify shorter periods to avoid that",
+            args.queue.is_some() && args.bind.is_empty(),
+            "without --bind, the events of other consumers count as missing too; give the queue's patterns with --bind, \
+             or --bind '#' for all events, to replay only to this queue",
+        );
+        add(
+            self.fix.is_partial,
+            &format!(
+                "the commands send only the first {} missing events; when the consumer has handled them, repeat verify \
+                 for the others",
+                HumanCount(IDS_MAX as u64)
+            ),
+        );
+        add(
+            loaded.options.has_password(),
+            "the commands hide the password that you gave with --set; put it back",
         );
         add(
             !scan.gaps().is_empty(),
@@ -168,4 +230,10 @@ impl Report {
         }
         remarks
     }
+}
+
+/// For example, `2 deferred, 1 quarantined`.
+fn parts(counts: &BTreeMap<&str, u64>) -> String {
+    let parts = counts.iter().map(|(why, number)| format!("{} {why}", HumanCount(*number)));
+    parts.collect::<Vec<_>>().join(", ")
 }

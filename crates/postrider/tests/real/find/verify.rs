@@ -1,5 +1,7 @@
 //! `postrider verify`, with the privileges of `find` and `inbox list`.
 
+mod strict;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use testenv::consumer::{Queue, QueueKind};
@@ -150,6 +152,10 @@ async fn events_that_wait_are_withdrawn_or_may_be_pruned_are_not_missing() -> Re
     let deferred = emit(&env, "2", "placed", "").await?;
     let failed = emit(&env, "3", "placed", "").await?;
     let old = emit(&env, "4", "placed", LONG_AGO).await?;
+    env.execute(&format!(
+        "update postrider.outbox set insert_order = extract(epoch from occurred_at) * 1e6 where id = '{old}'"
+    ))
+    .await?;
     emit(&env, "5", "placed", bad).await?;
     let discarded = emit(&env, "6", "placed", bad).await?;
     let fired = emit(&env, "7", "reminder", &format!("{LONG_AGO}, due_at => now() + '200 ms'")).await?;
