@@ -143,10 +143,10 @@ fn judge_absent(event: &Absent, may_be_pruned: bool) -> Verdict {
                 Verdict::Unconfirmed("pending or sent")
             }
         }
+        (_, Standing::Older) if !event.is_stored => Verdict::Unknown(OLDER),
         _ if may_be_pruned => Verdict::Unknown(PRUNED),
         _ if !event.has_id => Verdict::Unknown("without an id"),
         _ if event.is_stored => Verdict::Missing,
-        (_, Standing::Older) => Verdict::Unknown(OLDER),
         (_, Standing::Updated) if event.has_filter => Verdict::Unknown("possibly filtered before an update"),
         _ if event.due_us.is_some_and(|due_us| due_us > event.now_us) => {
             Verdict::Unknown("not due, and not stored")

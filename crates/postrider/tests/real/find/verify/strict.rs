@@ -126,7 +126,8 @@ async fn imported_failed_and_mistyped_events_do_not_pass_until_their_loss_is_acc
         .await?;
     expect_refusal(&operator, "--consumer biling", "(it knows \"billing\")").await?;
     // A consumer may have had no event of some kind, and may have another queue.
-    wait_strict(&operator, "--until now --bind order.paid --bind refund.*", 0, &[]).await?;
+    wait_strict(&operator, "--until now --bind order.* --bind refund.*", 1, &["failed"]).await?;
+    wait_strict(&operator, "--until now --bind order.paid", 0, &[]).await?;
     wait_strict(&operator, "--until now --type placed", 1, &["failed"]).await?;
 
     // Without --bind, the replay must not pass the bindings.
