@@ -116,7 +116,7 @@ impl<'a> Comparison<'a> {
             let found = expected.messages.iter().filter_map(|it| Some((traces.get(&it.id)?, it.sha256)));
             match found.max() {
                 Some((trace, sha256)) => {
-                    self.count(&row, &expected, self.judge(&row, present(trace, sha256)))
+                    self.count(&row, &expected, self.judge(&row, present(trace, sha256)));
                 }
                 None => drop(absent.insert(row.key.clone(), (row, expected))),
             }

@@ -126,11 +126,10 @@ fn judge_absent(event: &Absent, may_be_pruned: bool) -> Verdict {
         }
     };
     match (event.state, event.standing) {
-        (State::Cancelled | State::Discarded, _) => Verdict::Unexpected,
         (State::Filtered, _) if event.may_have_changed && !event.is_cancelled => {
             Verdict::Unknown("possibly filtered only since an update")
         }
-        (State::Filtered, _) => Verdict::Unexpected,
+        (State::Cancelled | State::Discarded | State::Filtered, _) => Verdict::Unexpected,
         // `find` cannot say whether such an event was sent in spite of its cancellation.
         (State::Unknown, _) if event.is_cancelled || event.is_stored => Verdict::Unexpected,
         (State::Waiting, _) => stored("spilled"),
