@@ -3,6 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+/// The reply code with which RabbitMQ closes a connection that exceeds the channel limit of its user or node.
+pub(crate) const NOT_ALLOWED: u16 = 530;
+
 /// Why the broker cannot be used. The message completes "failed to …" and contains no secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
@@ -69,6 +72,13 @@ impl fmt::Display for OutageKind {
 impl Outage {
     pub(crate) fn new(kind: OutageKind, reason: String) -> Self {
         Self { kind, reason }
+    }
+
+    /// Adds the advice for a broker that has refused a channel.
+    pub(crate) fn with_channel_hint(self, lanes: usize) -> Self {
+        let hint =
+            format!("each relay needs {lanes} channels, so lower rabbitmq.lanes or raise the broker's limit");
+        Self::new(self.kind, format!("{self}; {hint}"))
     }
 
     /// The operation `step`, such as "open a channel", timed out after `limit`.

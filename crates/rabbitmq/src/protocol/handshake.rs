@@ -13,7 +13,7 @@ use super::decode::ServerFrame;
 use super::socket::AmqpSocket;
 use super::transport::{connect, read_password};
 use crate::endpoint::Endpoint;
-use crate::outage::{Outage, OutageKind, with_timeout};
+use crate::outage::{NOT_ALLOWED, Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
 
 /// An open connection and its negotiated parameters.
@@ -57,8 +57,11 @@ impl OpenConnection {
             durable: true,
             ..exchange::Declare::default()
         };
-        let ensuring = ensure_exchange(&mut connection.socket, declare)
-            .map_err(|error| error.outage(&step, |_| OutageKind::Exchange));
+        let ensuring = ensure_exchange(&mut connection.socket, declare).map_err(|error| {
+            let is_limit = matches!(error, HandshakeError::Closed { code: NOT_ALLOWED, .. });
+            let outage = error.outage(&step, |_| OutageKind::Exchange);
+            if is_limit { outage.with_channel_hint(settings.lanes) } else { outage }
+        });
         with_timeout(endpoint.connect_timeout, "declare or check the exchange", ensuring).await?;
         Ok(connection)
     }

@@ -12,7 +12,7 @@ use super::channels::Channels;
 use super::clock::Clock;
 use super::close::{connection_end, needs_new_connection};
 use super::event::{Event, SessionEvent, SessionNumber, SessionWindow, State};
-use crate::outage::{Outage, OutageKind};
+use crate::outage::{NOT_ALLOWED, Outage, OutageKind};
 use crate::protocol::decode::ServerFrame;
 use crate::protocol::encode::Frames;
 use crate::protocol::handshake::OpenConnection;
@@ -25,8 +25,6 @@ const TICK: Duration = Duration::from_millis(100);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait after a failed write for a `connection.close` that explains it.
 const CLOSE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
-/// The reply code with which RabbitMQ closes a connection that exceeds the channel limit of its user or node.
-const NOT_ALLOWED: u16 = 530;
 
 /// Why the connection ended, and the result to report for the windows in flight.
 struct Lost {
@@ -92,10 +90,7 @@ impl<'a> Session<'a> {
             };
             if let Err(Lost { mut outage, .. }) = step {
                 if session.hit_channel_limit {
-                    outage.reason = format!(
-                        "{outage}; each relay needs {} channels, so lower rabbitmq.lanes or raise the broker's limit",
-                        settings.lanes
-                    );
+                    outage = outage.with_channel_hint(settings.lanes);
                 }
                 return Err(outage);
             }

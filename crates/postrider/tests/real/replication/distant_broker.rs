@@ -42,8 +42,12 @@ mod extended {
         // The broker's count of channels lags, so only this limit is enforced reliably.
         ctl.run(&["set_user_limits", &user, r#"{"max-channels": 0}"#]).await?;
         env.set("rabbitmq.url", &env.scope.amqp_url_for(&user, "limited-secret"));
-        env.set("rabbitmq.exchange", "");
-        env.program.run()?.wait_log("lower rabbitmq.lanes", LIMIT).await.map(drop)
+        // The first channel declares the exchange, unless that is the default one.
+        for exchange in [env.name(), ""] {
+            let relay = env.program.clone().set("rabbitmq.exchange", exchange).run()?;
+            relay.wait_log("lower rabbitmq.lanes", LIMIT).await?;
+        }
+        Ok(())
     }
 
     /// Unlike `channel_max`, a user's limit is not announced. The broker closes the connection when it is exceeded.
