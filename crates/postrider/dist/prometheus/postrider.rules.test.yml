@@ -229,6 +229,8 @@ tests:
       # The broker does not confirm an event that was read at once, such as a replayed one.
       - {series: 'postrider_lag_seconds{slot="stuck"}', values: "0+30x45"}
       - {series: 'postrider_oldest_unconfirmed_seconds{slot="stuck"}', values: "0+30x45"}
+      - {series: 'postrider_lag_seconds{slot="stuck since before a restart"}', values: "200+30x45"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="stuck since before a restart"}', values: "0+30x45"}
       # A relay catches up quickly after a restart.
       - {series: 'postrider_lag_seconds{slot="restarted"}', values: "0x15 900 400 0x28"}
       - {series: 'postrider_oldest_unconfirmed_seconds{slot="restarted"}', values: "0x15 1 1 0x28"}

@@ -178,12 +178,15 @@ groups:
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
       # The difference is the time that an event has waited before the relay read it. PostriderEventsLate covers the time after
-      # that. The ranges bridge the moments in which a relay that is behind has nothing in flight.
+      # that. The ranges bridge the moments in which a relay that is behind has nothing in flight. The last term ignores an event
+      # that stays the oldest one, because it is stuck and was read again after a restart.
       - alert: PostriderRelayBehind
         expr: |
           max by (cluster, namespace, job, database, slot) (
-            (max_over_time(postrider_lag_seconds[1m]) - max_over_time(postrider_oldest_unconfirmed_seconds[1m]) > 60)
-              * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
+            (
+              max_over_time(postrider_lag_seconds[1m]) - max_over_time(postrider_oldest_unconfirmed_seconds[1m]) > 60
+                unless postrider_oldest_unconfirmed_seconds - postrider_oldest_unconfirmed_seconds offset 1m > 45
+            ) * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         for: 3m
         labels:
