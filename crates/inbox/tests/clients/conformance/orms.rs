@@ -100,7 +100,7 @@ async fn django_loses_nothing_to_the_cursors_of_failed_handlers() -> Result<()> 
     Ok(())
 }
 
-/// The example uses the adapter for SQLAlchemy, and sends the same requests as that adapter's own example.
+/// The example uses the adapter `sqlalchemy`, and sends the same requests as that adapter's own example.
 #[tokio::test]
 pub(crate) async fn flask_sqlalchemy() -> Result<()> {
     let example = Example::read("../../docs/inbox-orms.md", "Flask-SQLAlchemy")?;
