@@ -67,11 +67,6 @@ impl StandbyFacts {
         Some(self.required_slots.iter().find(|slot| slot.received < Some(lsn))?.describe("lags behind"))
     }
 
-    /// Whether a slot in `synchronized_standby_slots` has not received `lsn`, and has no standby that could receive it.
-    pub(crate) fn has_absent_standby_before(&self, lsn: Lsn) -> bool {
-        self.required_slots.iter().any(|slot| slot.active != Some(true) && slot.received < Some(lsn))
-    }
-
     /// Whether `sync_replication_slots` is on, so that this server has synchronized the failover slots while it was a standby.
     pub(crate) fn synchronizes_slots(&self) -> bool {
         self.synchronizes_slots

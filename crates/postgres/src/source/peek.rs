@@ -31,7 +31,7 @@ const PROBE_SLOT: &str = "'postrider_probe_' || pg_backend_pid()";
 /// A peek ends after the record that reaches `end`, or after the transaction that reaches this number of `changes`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Until {
-    end: Lsn,
+    pub(super) end: Lsn,
     changes: u32,
 }
 
@@ -127,12 +127,16 @@ pub(super) async fn peek(
 ) -> Peek {
     // A peek at a failover slot waits until the slots in `synchronized_standby_slots` have received its end. After a promotion,
     // that setting often names a slot without a standby. A copy is not a failover slot, but it needs a free slot.
-    let name = literal(target.slot());
+    let (name, standbys) = (literal(target.slot()), &inspection.standbys);
     if inspection.slot.as_ref().is_some_and(|slot| slot.failover == Some(true))
-        && inspection.standbys.has_absent_standby_before(until.end)
+        && standbys.lagging(until.end).is_some()
     {
         let copy = format!("(pg_copy_logical_replication_slot({name}, {PROBE_SLOT}, true)).slot_name");
-        return decode(admin, target, &copy, until, limit).await;
+        let peeked = decode(admin, target, &copy, until, limit).await;
+        // Without a free slot, wait for standbys that are connected, as the stream would.
+        if !peeked.error.as_ref().is_some_and(lacks_free_slot) || standbys.unavailable().is_some() {
+            return peeked;
+        }
     }
     let peeked = decode(admin, target, &name, until, limit).await;
     // A decoder that ends with an error leaves its spill files in `pg_replslot`. The next one deletes them when it starts.
@@ -190,6 +194,10 @@ async fn log_in(admin: &Admin) -> Result<ReplicationConnection, WireError> {
     timeout(admin.0.server.connect_timeout, ReplicationConnection::open(admin))
         .await
         .map_err(|_| no_answer())?
+}
+
+pub(super) fn lacks_free_slot(error: &WireError) -> bool {
+    matches!(error, WireError::Server { code, .. } if code == "53400")
 }
 
 fn no_answer() -> WireError {

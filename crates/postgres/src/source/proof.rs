@@ -11,6 +11,7 @@
 //! refuses the check would get a gap at every start.
 
 mod decision;
+pub(super) mod taken_over;
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use postrider_relay::Lsn;
 use tokio::time::{sleep, timeout};
 
 use super::failover::{is_recovery_locked, timeline_history};
-use super::peek::{BRIEF, End, Snapshot, Until, build_snapshot, peek};
+use super::peek::{BRIEF, End, Snapshot, Until, build_snapshot, lacks_free_slot, peek};
 use crate::connect::admin::Admin;
 use crate::connect::sqlstate;
 use crate::connect::wire::WireError;
@@ -42,7 +43,6 @@ const PEEK_PAUSE: Duration = Duration::from_millis(250);
 /// When a wait is first logged, and how often that is repeated.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(10);
-const NO_FREE_SLOT: &str = "53400";
 
 /// Whether a slot sends every transaction that has not been delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +88,7 @@ pub async fn prove_slot(
     let record = inspection.record.as_ref().filter(|_| inspection.check(target).is_ok());
     let stored = record.and(inspection.stored_delivered_lsn());
     let delivered = known_delivered.max(stored).max(inspection.slot_position()).unwrap_or_default();
+    let is_new = record.is_some_and(|record| restart_lsn(inspection) < Some(record.slot_lsn));
     let facts = Facts {
         is_promoted,
         // The flag survives a promotion, and a copy of the slot's file inherits it.
@@ -97,7 +98,10 @@ pub async fn prove_slot(
             && admin.version() < 16
             && has_unread_timeline(admin, target, inspection).await?,
         is_held: inspection.slot_holder().is_some(),
-        is_new: record.is_some_and(|record| restart_lsn(inspection) < Some(record.slot_lsn)),
+        is_new,
+        is_taken_over: is_new
+            && inspection.has_coverage
+            && taken_over::is_taken_over(admin, target.slot()).await?,
     };
     let (mut step, mut error) = (first_step(facts), None);
     loop {
@@ -135,7 +139,7 @@ fn describe(doubt: Doubt, error: Option<&WireError>) -> String {
 
 fn describe_slow_check(target: &RelayTarget, inspection: &Inspection, delivered: Lsn) -> String {
     let cause = if inspection.is_promoted() { "the server was promoted" } else { "it has none at its start" };
-    let work = inspection.standbys.lagging(delivered).unwrap_or_else(|| {
+    let work = inspection.standbys.lagging(Until::record(delivered).end).unwrap_or_else(|| {
         let bytes = delivered.0.saturating_sub(restart_lsn(inspection).unwrap_or(delivered).0);
         format!("the server reads up to {} MB of WAL for that", bytes.div_ceil(1 << 20))
     });
@@ -146,8 +150,7 @@ fn describe_slow_check(target: &RelayTarget, inspection: &Inspection, delivered:
 }
 
 fn failure(admin: &Admin, error: &WireError) -> Error {
-    let needs_slot = matches!(error, WireError::Server { code, .. } if code == NO_FREE_SLOT);
-    sqlstate::replication(if needs_slot { CHECK_COPY } else { CHECK }, error, &admin.0.server)
+    sqlstate::replication(if lacks_free_slot(error) { CHECK_COPY } else { CHECK }, error, &admin.0.server)
 }
 
 /// Records the gap that `proof` calls for. Returns the description of that gap, if there is one.

@@ -20,8 +20,11 @@ pub(super) struct Facts {
     pub(super) has_unread_timeline: bool,
     /// Another session is reading the slot.
     pub(super) is_held: bool,
-    /// The slot still starts where its creation did. The creation has waited for the transactions that the snapshot misses.
+    /// The slot still starts where it did when it was recorded. If that is where it was created, the creation has waited for the
+    /// transactions that the snapshot misses.
     pub(super) is_new: bool,
+    /// Another program has created the slot, and may have moved it before it was recorded.
+    pub(super) is_taken_over: bool,
 }
 
 /// How far a peek reads.
@@ -67,7 +70,7 @@ pub(super) fn first_step(facts: Facts) -> Step {
         Facts { is_promoted: true, has_unread_timeline: true, .. } => Step::Unproven(Doubt::UnreadTimeline),
         Facts { is_promoted: true, .. } => Step::PeekPatiently(Extent::FirstRecord),
         Facts { is_held: true, .. } => Step::Unproven(Doubt::Held),
-        Facts { is_new: true, .. } => Step::Proven,
+        Facts { is_new: true, is_taken_over: false, .. } => Step::Proven,
         _ => Step::PeekBriefly(Extent::FirstRecord),
     }
 }
@@ -77,6 +80,8 @@ pub(super) fn step_after(facts: Facts, Peeked { extent, snapshot, end }: Peeked)
     let peek = if is_suspect { Step::PeekPatiently } else { Step::PeekBriefly };
     match (snapshot, end) {
         (Snapshot::Consistent, _) => Step::Proven,
+        // A slot that was created beside another slot's reader always loads its snapshot late.
+        (Snapshot::LoadedLate, _) if facts.is_new && !facts.is_promoted => Step::Proven,
         (Snapshot::LoadedLate, _) => Step::LacksSnapshot,
         (_, End::Reached) if extent == Extent::FirstRecord => peek(Extent::Delivered),
         // The transaction that the decoder waits for is still open, so the snapshot cannot be complete at any position.

@@ -27,7 +27,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::Listed;
-use postrider_postgres::internal::source::UNDECODABLE_ADVICE;
 use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, Server};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
@@ -42,6 +41,9 @@ use crate::run::recovery::plan::Policy;
 use connect::Found;
 use memory::Memory;
 use session::{SessionEnd, SlotSession};
+
+/// The pause after the server has repeatedly failed to decode the WAL. Each attempt reads that WAL again, and fills both logs.
+const DECODING_PAUSE: Duration = Duration::from_secs(5);
 
 /// Reads the slot, and reconnects with backoff.
 pub(crate) struct Replication {
@@ -129,12 +131,14 @@ impl Replication {
 
     /// Ends the session or the connection attempt, and schedules the next attempt unless `error` is fatal. Whether a
     /// problem with the slot is fatal is for the recovery loop to decide.
-    fn fail(&mut self, mut error: Error) -> SourceEvent {
+    fn fail(&mut self, error: Error) -> SourceEvent {
         if error.is_decoding_failure() {
             // The server may fail only while it streams large transactions.
             self.memory.protocol.fall_back(Instant::now(), Vec::new());
-            if self.memory.repeats_decoding_failure() {
-                error = Error::Outage(format!("{error}; {UNDECODABLE_ADVICE}"));
+            self.memory.on_decoding_failure(&error);
+            if let Some(why) = self.memory.repeated_decoding_failure() {
+                self.state = State::Waiting(Instant::now() + DECODING_PAUSE);
+                return SourceEvent::Disconnected(NoSession::Outage(why));
             }
         }
         match error {
@@ -271,8 +275,10 @@ impl EventSource for Replication {
 
     fn not_ready(&self) -> Option<(NotReady, String)> {
         let session = self.state.session()?;
-        let stray = self.settings.server.stray_address().map(|problem| (NotReady::Postgres, problem));
-        stray.or_else(|| session.not_ready())
+        // After a decoding failure, the server can take long to reach the same WAL again.
+        let problem =
+            self.settings.server.stray_address().or_else(|| self.memory.repeated_decoding_failure());
+        problem.map(|problem| (NotReady::Postgres, problem)).or_else(|| session.not_ready())
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {

@@ -2,17 +2,22 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use testenv::{LIMIT, PostgresOptions, Stop};
 
 use super::cluster::Cluster;
-use super::missing_snapshot::{DECODER_WAITS, DENY_PEEK, promote_during_a_transaction};
+use super::missing_snapshot::{
+    DECODER_WAITS, DENY_PEEK, advance_during_a_transaction, promote_during_a_transaction,
+};
 
 /// Takes all replication slots that are free.
 const FILL_SLOTS: &str = "select pg_create_physical_replication_slot('filler' || n)
     from generate_series(1, current_setting('max_replication_slots')::int - (select count(*) from pg_replication_slots)) n";
+
+/// Makes the decoder read `pg_enum` for an event, so that a lock on that catalog stops it there.
+const ADD_ENUM: &str =
+    "create type mood as enum ('ok'); alter table postrider.outbox add mood mood default 'ok'";
 
 /// Makes every peek that reads up to a position stall at `stall_at` for longer than its time limit, as a batch job's WAL would.
 async fn slow_down_peeks(cluster: &Cluster, stall_at: &str) -> Result<()> {
@@ -28,6 +33,13 @@ async fn slow_down_peeks(cluster: &Cluster, stall_at: &str) -> Result<()> {
          end $$"
     );
     cluster.execute(&statements).await
+}
+
+fn delete_snapshots(cluster: &Cluster) -> Result<()> {
+    for file in fs::read_dir(cluster.nodes[0].data_folder().join("pg_logical/snapshots"))? {
+        fs::remove_file(file?.path())?;
+    }
+    Ok(())
 }
 
 async fn expect_doctor_to_fail(cluster: &Cluster, text: &str) -> Result<()> {
@@ -78,13 +90,11 @@ async fn a_slow_check_is_completed_and_a_new_slot_needs_none() -> Result<()> {
 async fn commands_that_only_look_leave_no_spill_files() -> Result<()> {
     let cluster = Cluster::single("spill_files", PostgresOptions::default()).await?;
     cluster.set(0, "logical_decoding_work_mem", "64kB")?;
-    cluster
-        .execute("create type mood as enum ('ok'); alter table postrider.outbox add mood mood default 'ok'")
-        .await?;
+    cluster.execute(ADD_ENUM).await?;
     let (batch, migration) = (cluster.sql(0).await?, cluster.sql(0).await?);
     batch.batch_execute("begin; create table bulk as select generate_series(1, 5000)").await?;
     cluster.write().await?;
-    // The decoder needs this catalog for the first event. Its wait ends with an error, as a peek that takes too long does.
+    // The decoder's wait at the first event ends with an error, as a peek that takes too long does.
     migration.batch_execute("begin; lock table pg_enum").await?;
 
     let folder = cluster.nodes[0].data_folder().join("pg_replslot").join(cluster.env.name());
@@ -122,6 +132,7 @@ async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
     let mut relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
     relay.terminate(LIMIT).await?;
+    cluster.execute(ADD_ENUM).await?;
     cluster.execute("create table bulk as select generate_series(1, 5000)").await?;
     cluster.write().await?;
     cluster.execute("delete from postrider.outbox").await?;
@@ -131,19 +142,58 @@ async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
     let (folder, aside) = (data.join("pg_replslot").join(cluster.env.name()), data.join("aside"));
     fs::rename(&folder, &aside)?;
     symlink(&folder, &folder)?;
-    let relay = cluster.program().run()?;
+    let mut relay = cluster.program().run()?;
     let warning = relay.wait_log("as a last resort", LIMIT).await?;
+    relay.wait_log_after(relay.log().len(), "as a last resort", LIMIT).await?;
     ensure!(warning.contains("pg_replslot") && warning.contains("rows were deleted"), "{warning}");
-    // The fault lasts longer than a brief interruption.
-    tokio::time::sleep(Duration::from_secs(6)).await;
+    // The relay is not ready even while it has a session, here with a walsender that has yet to reach the fault.
+    let migration = cluster.sql(0).await?;
+    migration.batch_execute("begin; lock table pg_enum").await?;
     fs::remove_file(&folder)?;
     fs::rename(&aside, &folder)?;
+    cluster.wait_until(0, "select bool_or(not granted) from pg_locks").await?;
+    let readiness = relay.get("/readyz").await?;
+    ensure!(readiness.status == 503 && readiness.body.contains("postgres"), "{}", readiness.body);
+    migration.batch_execute("commit").await?;
+    relay.wait_ready(LIMIT).await?;
     cluster.deliver(&relay).await?;
     cluster.verify(0.into()).await.map(drop)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_init_takes_over_is_checked() -> Result<()> {
+    let mut cluster = Cluster::single("taken_over", PostgresOptions::default()).await?;
+    let mut relay = advance_during_a_transaction(&mut cluster).await?;
+    cluster.kill_relay(&mut relay).await?;
+    delete_snapshots(&cluster)?;
+    cluster.write().await?;
+    cluster.execute("commit prepared 'open'").await?;
+    cluster.execute("delete from postrider.acknowledgement; delete from postrider.relay").await?;
+    cluster.admin().expect(&["slot", "create"]).await?;
+    cluster.program().run()?.wait_log("lacks its snapshot: recorded a gap", LIMIT).await.map(drop)
+}
+
 mod extended {
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_check_does_not_wait_for_a_paused_standby() -> Result<()> {
+        let mut cluster = Cluster::with_standby("paused_standby", PostgresOptions::version(18)?).await?;
+        cluster.set(0, "synchronized_standby_slots", "node1")?;
+        let mut relay = advance_during_a_transaction(&mut cluster).await?;
+        cluster.kill_relay(&mut relay).await?;
+        delete_snapshots(&cluster)?;
+        let receiver = cluster.sql(1).await?.query_one("select pid from pg_stat_wal_receiver", &[]).await?;
+        let receiver = Pid::from_raw(receiver.get(0));
+        kill(receiver, Signal::SIGSTOP)?;
+        cluster.write().await?;
+        let found = cluster.expect_finding("PR-035", "open transactions").await;
+        kill(receiver, Signal::SIGCONT)?;
+        found
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_primary_that_is_promoted_again_needs_no_free_slot() -> Result<()> {

@@ -13,7 +13,7 @@ pub(super) const DENY_PEEK: &str =
 
 /// Lets the slot's `restart_lsn` advance while a transaction is open. Without its snapshot, the slot then decodes nothing until
 /// that transaction has ended. It is prepared, so that it can outlast a promotion.
-async fn advance_during_a_transaction(cluster: &mut Cluster) -> Result<Relay> {
+pub(super) async fn advance_during_a_transaction(cluster: &mut Cluster) -> Result<Relay> {
     for node in cluster.nodes.iter_mut().rev() {
         node.configure(&[("max_prepared_transactions", "20")])?;
         node.restart(Stop::Fast).await?;

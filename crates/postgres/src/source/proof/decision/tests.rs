@@ -10,10 +10,10 @@ const ENDS: [End; 6] =
     [End::Reached, End::TimedOut, End::LockNotAvailable, End::Busy, End::Interrupted, End::Refused];
 
 fn all_facts() -> impl Iterator<Item = Facts> {
-    (0..32).map(|bits: u8| {
-        let [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new] =
-            [0, 1, 2, 3, 4].map(|bit| bits >> bit & 1 == 1);
-        Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new }
+    (0..64).map(|bits: u8| {
+        let [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over] =
+            [0, 1, 2, 3, 4, 5].map(|bit| bits >> bit & 1 == 1);
+        Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over }
     })
 }
 
@@ -21,16 +21,18 @@ fn all_facts() -> impl Iterator<Item = Facts> {
 fn the_first_step_follows_the_table() {
     // The columns are the fields of `Facts`. A dash matches both values.
     let table = [
-        ("y y - - -", Proven),
-        ("y n y - -", Unproven(UnreadTimeline)),
-        ("y n n - -", PeekPatiently(FirstRecord)),
-        ("n - - y -", Unproven(Held)),
-        ("n - - n y", Proven),
-        ("n - - n n", PeekBriefly(FirstRecord)),
+        ("y y - - - -", Proven),
+        ("y n y - - -", Unproven(UnreadTimeline)),
+        ("y n n - - -", PeekPatiently(FirstRecord)),
+        ("n - - y - -", Unproven(Held)),
+        ("n - - n y n", Proven),
+        ("n - - n y y", PeekBriefly(FirstRecord)),
+        ("n - - n n -", PeekBriefly(FirstRecord)),
     ];
     for facts in all_facts() {
-        let Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new } = facts;
-        let values = [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new];
+        let Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over } =
+            facts;
+        let values = [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over];
         let matches =
             |row: &str| row.split(' ').zip(values).all(|(cell, value)| cell == "-" || (cell == "y") == value);
         let expected: Vec<_> = table.iter().filter(|(row, _)| matches(row)).map(|(_, step)| *step).collect();
@@ -49,6 +51,7 @@ fn the_step_after_a_peek_follows_the_table() {
                 // The columns are the `ENDS`.
                 let expected = match (snapshot, facts.is_promoted, extent) {
                     (Consistent, _, _) => [Proven; 6],
+                    (LoadedLate, false, _) if facts.is_new => [Proven; 6],
                     (LoadedLate, _, _) => [LacksSnapshot; 6],
                     (Incomplete, _, FirstRecord) => [FAR, FIRST, LacksSnapshot, Retry, Retry, FAILED],
                     (Incomplete, _, Delivered) => [LacksSnapshot, FAR, LacksSnapshot, Retry, Retry, FAILED],
