@@ -258,7 +258,7 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
     received.sort_by_key(|id| (id[..1].to_owned(), id.len(), id.clone()));
     assert_eq!(
         received,
-        Vec::from_iter((1..=60).map(|half| format!("a-{}", 2 * half)).chain(["b-3".to_owned()]))
+        (1..=60).map(|half| format!("a-{}", 2 * half)).chain(["b-3".to_owned()]).collect::<Vec<_>>()
     );
     relay.expect_drain().await
 }
