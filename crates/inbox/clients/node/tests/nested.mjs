@@ -81,7 +81,9 @@ for (const driver of Object.keys(DRIVERS)) {
           };
           assert.equal(await handle((tx) => nest(tx, depth, next)), 'process');
           assert.deepEqual(await written(), ['next']);
-          assert.match(String(outcome.reason?.cause ?? outcome.reason), /the handler has returned/);
+          // Postgres.js sends nothing when a step returns, so the library has nothing to refuse.
+          if (driver === 'Postgres.js' && name === 'returns') assert.equal(outcome.status, 'fulfilled');
+          else assert.match(String(outcome.reason?.cause ?? outcome.reason), /the handler has returned/);
         });
       }
 

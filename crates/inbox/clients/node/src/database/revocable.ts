@@ -80,12 +80,11 @@ function guardedSavepoint(
       try {
         const result = work(guarded(client, isReturned, reason));
         return await (Array.isArray(result) ? Promise.all(result) : result); // The driver accepts both.
-      } finally {
-        if (isReturned()) {
-          reject(refusal(reason));
-          // If this function finished, the driver could send ROLLBACK TO in the transaction of another message.
-          await new Promise(() => {});
-        }
+      } catch (error) {
+        if (!isReturned()) throw error;
+        reject(refusal(reason));
+        // If this function failed, the driver could send ROLLBACK TO in the transaction of another message.
+        return new Promise(() => {});
       }
     }).then(resolve, reject);
   });
