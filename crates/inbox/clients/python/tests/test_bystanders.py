@@ -1,9 +1,12 @@
 """The cleanup after a failed handler leaves the rest of the application alone. Needs DATABASE_URL."""
 
 import asyncio
+import csv
 import gc
+import sys
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+import unittest
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from typing import Any, NoReturn, cast
 
@@ -151,6 +154,24 @@ class Bystanders(Quiet):
             fail_holding(*arguments)
 
         self.check_cleanup(decorated)
+
+    def test_a_wrapped_generator_that_feeds_an_unfinished_one_is_still_ended(self) -> None:
+        def chunks(items: Iterable[object]) -> Generator[None, None, None]:
+            for _ in items:
+                yield
+
+        def save(items: Iterable[object]) -> None:
+            fail_holding(chunks(items))
+
+        self.check_cleanup(lambda rows: save(enumerate(rows)))
+        self.check_cleanup(lambda rows: save(csv.DictReader(map(str, rows), ["name"])))
+
+    @unittest.skipIf(sys.version_info < (3, 11), "a finished coroutine cannot be recognized")
+    def test_a_generator_that_a_finished_coroutine_holds_is_still_ended(self) -> None:
+        async def upload(rows: Iterator[None]) -> None:
+            fail_holding(rows)
+
+        self.check_cleanup(lambda rows: asyncio.run(upload(rows)))
 
     def test_a_generator_that_feeds_a_failed_one_is_still_ended(self) -> None:
         def parse(rows: Iterator[None]) -> Iterator[None]:
