@@ -164,9 +164,11 @@ async fn have_shared_ids(scan: &Scan<'_>, ids: &EventFilter) -> anyhow::Result<b
     Ok(is_shared)
 }
 
-/// Limits a replay to the table with this number.
+/// Limits a replay to the table with this number. The configuration would refuse a route for another table, and only the relay
+/// applies the routes.
 pub(super) fn for_table(replay: &ShellCommand, scan: &Scan<'_>, table: usize) -> ShellCommand {
-    replay.clone().option("--set", &format!("outbox.table={}", scan.table_name(table)))
+    let only = format!("outbox.table={}", scan.table_name(table));
+    replay.clone().option("--set", &only).option("--set", "rabbitmq.routes=")
 }
 
 /// Divides the ids among as few commands as possible, in their order.

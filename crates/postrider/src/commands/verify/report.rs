@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::comparison::{Outcome, Unproven};
 use super::fix::{Fix, IDS_MAX, for_table};
-use super::verdict::{OLDER, PRUNED};
+use super::verdict::{OLDER, PROBABLY_LOST, PRUNED};
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
 use crate::config::Loaded;
@@ -106,7 +106,9 @@ impl Report {
     }
 
     pub(super) fn passes(&self) -> bool {
-        self.missing == 0 && self.strict.as_ref().is_none_or(|strict| strict.unproven == 0)
+        self.missing == 0
+            && !self.outcome.unknown.contains_key(PROBABLY_LOST)
+            && self.strict.as_ref().is_none_or(|strict| strict.unproven == 0)
     }
 
     /// The last line of the output, which says what the comparison has not proved.
@@ -166,7 +168,8 @@ impl Report {
             "the outbox has no event that matches the filters and --bind, so nothing was compared",
         );
         add(
-            self.outcome.unknown.contains_key(PRUNED) && !inbox.knows_window(),
+            [PRUNED, PROBABLY_LOST].iter().any(|why| self.outcome.unknown.contains_key(why))
+                && !inbox.knows_window(),
             "more events may be unknown than necessary, because the role may not read postrider.inbox_window",
         );
         add(

@@ -11,6 +11,8 @@ const DRIFT_US: i64 = 300 * SECOND_US;
 const EVENT_TIME_MARGIN_US: i64 = 15 * 3600 * SECOND_US;
 
 pub(super) const PRUNED: &str = "possibly pruned from the inbox";
+/// Only the margins keep such an event from being missing. It causes exit code 1 even without `--strict`.
+pub(super) const PROBABLY_LOST: &str = "probably lost, or pruned by a different clock";
 pub(super) const OLDER: &str = "possibly older than the relay";
 
 /// How an event counts. The texts complete a phrase such as "3 deferred".
@@ -103,15 +105,23 @@ pub(super) fn judge(evidence: &Evidence) -> Verdict {
         },
         Record::Absent(event) => {
             let sent_us = written_us.max(event.due_us.map(|us| us.saturating_sub(evidence.skew_us)));
-            judge_absent(&event, event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us)))
+            let is_pruned = |sent_us| event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us));
+            let stated_us = inserted_us.or(committed_us).or(event_us).max(event.due_us);
+            match (
+                judge_absent(&event, is_pruned(stated_us)),
+                is_pruned(sent_us.map(|us| us.saturating_sub(DRIFT_US))),
+            ) {
+                (Verdict::Missing, true) => Verdict::Unknown(PROBABLY_LOST),
+                (verdict, _) => verdict,
+            }
         }
     }
 }
 
-/// `sent_us` is the earliest time at which the event can have been sent, if that is known.
+/// `sent_us` is the time at which the event was sent, if that is known.
 fn may_be_pruned(Retained { oldest_us, window_from_us }: Retained, sent_us: Option<i64>) -> bool {
     match sent_us {
-        Some(sent_us) => sent_us.saturating_sub(DRIFT_US) < oldest_us.min(window_from_us),
+        Some(sent_us) => sent_us < oldest_us.min(window_from_us),
         // Pruning always leaves a row from before the window.
         None => oldest_us <= window_from_us,
     }

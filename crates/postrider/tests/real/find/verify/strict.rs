@@ -230,8 +230,12 @@ async fn another_message_with_the_same_id_does_not_count() -> Result<()> {
 async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() -> Result<()> {
     let tables = "create table a (id character(5) primary key, event_type text default 'placed', payload json default '1',
         occurred_at timestamptz default clock_timestamp()); create table b (like a including all)";
-    let settings =
-        [("outbox.table", "public.a, public.b"), ("outbox.ordered", "false"), ("message.id", "{table}-{id}")];
+    let settings = [
+        ("outbox.table", "public.a, public.b"),
+        ("outbox.ordered", "false"),
+        ("message.id", "{table}-{id}"),
+        ("rabbitmq.routes", "public.a - a.placed, public.b - b.placed"),
+    ];
     let env = TestEnv::with_tables("verify tables", tables, &settings).await?;
     let inbox = inbox_without_operator(&env).await?;
     let mut relay = env.start_relay().await?;
@@ -253,6 +257,7 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
     }
     let mut received = Vec::new();
     while let Some(message) = env.queue.take().await? {
+        assert_eq!(message.routing_key, format!("{}.placed", &message.message_id()[..1]));
         received.push(message.message_id().trim_end().to_owned());
     }
     received.sort_by_key(|id| (id[..1].to_owned(), id.len(), id.clone()));
