@@ -3,9 +3,7 @@
 import asyncio
 import csv
 import gc
-import sys
 import threading
-import unittest
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from typing import Any, NoReturn, cast
@@ -166,7 +164,6 @@ class Bystanders(Quiet):
         self.check_cleanup(lambda rows: save(enumerate(rows)))
         self.check_cleanup(lambda rows: save(csv.DictReader(map(str, rows), ["name"])))
 
-    @unittest.skipIf(sys.version_info < (3, 11), "a finished coroutine cannot be recognized")
     def test_a_generator_that_a_finished_coroutine_holds_is_still_ended(self) -> None:
         async def upload(rows: Iterator[None]) -> None:
             fail_holding(rows)

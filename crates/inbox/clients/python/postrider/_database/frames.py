@@ -10,8 +10,16 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dis import opname
-from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_OPTIMIZED, GEN_SUSPENDED, getgeneratorstate
+from inspect import (
+    CO_ASYNC_GENERATOR,
+    CO_COROUTINE,
+    CO_GENERATOR,
+    CO_OPTIMIZED,
+    GEN_SUSPENDED,
+    getgeneratorstate,
+)
 from itertools import islice
+from operator import attrgetter
 from traceback import walk_tb
 from types import FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any
@@ -93,8 +101,10 @@ def _may_be_cleared(frame: FrameType) -> bool:
     # A task or generator that has caught the error lives on, and before Python 3.13, clearing would end it.
     if sys.version_info >= (3, 11):
         return gc.is_tracked(frame)  # The collector tracks a frame only once its function has finished.
-    if code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
-        return False
-    # A generator that the error has ended can hold another. Python 3.10 waits just before its YIELD_FROM.
-    last, *following = (opname[it] for it in code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
+    # Both are read in one call, so that the frame cannot continue on another thread in between.
+    caller, position = attrgetter("f_back", "f_lasti")(frame)
+    if caller and code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR):
+        return False  # Such a frame has a caller only while it is running.
+    # Python 3.10 waits just before the YIELD_FROM of an `await` or a `yield from`.
+    last, *following = (opname[it] for it in code.co_code[position : position + 4 : 2])
     return last != "YIELD_VALUE" and following != ["YIELD_FROM"]
