@@ -109,7 +109,7 @@ async fn java() -> Result<()> {
 async fn several_java_pools_get_every_connection_back() -> Result<()> {
     let project = Project::of_library(Language::Java).await?;
     let tests = r#"cd "$CLIENTS/java"
-        mvn -q -B test -Dtest=PoolsTest -Dpools=HikariCP,Agroal,DBCP -Dsilences=4"#;
+        mvn -q -B test -Dtest=PoolsTest -Dpools=HikariCP,Agroal,PlainAgroal,DBCP -Dsilences=4"#;
     let _maven = Language::Java.lock().await;
     run_with_database(project.shell(tests)).await.map(drop)
 }

@@ -62,10 +62,24 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
      * aborted, and so would lose that place in the pool.
      */
     void closeSocket() {
+        tellAgroalToDiscard();
         try {
             (driver == null ? handle : driver).abort(Runnable::run);
         } catch (SQLException | RuntimeException error) {
             System.getLogger("postrider").log(Level.DEBUG, "cannot abort the connection", error);
+        }
+    }
+
+    /** Without an exception sorter, Agroal would keep lending the closed connection. JDBC has no call for this. */
+    private void tellAgroalToDiscard() {
+        if (!handle.getClass().getName().equals("io.agroal.pool.wrapper.ConnectionWrapper")) {
+            return;
+        }
+        try {
+            var handler = handle.getClass().getMethod("getHandler").invoke(handle);
+            handler.getClass().getMethod("setFlushOnly").invoke(handler);
+        } catch (ReflectiveOperationException | RuntimeException error) {
+            System.getLogger("postrider").log(Level.DEBUG, "cannot tell Agroal to discard the connection", error);
         }
     }
 

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 
 import com.zaxxer.hikari.HikariDataSource;
 import io.agroal.api.AgroalDataSource;
+import io.agroal.api.configuration.AgroalConnectionPoolConfiguration.ExceptionSorter;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
 import io.agroal.api.exceptionsorter.PostgreSQLExceptionSorter;
 import io.agroal.api.security.NamePrincipal;
@@ -36,7 +37,7 @@ import org.postgresql.ds.PGSimpleDataSource;
  */
 @Timeout(value = 300, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class PoolsTest {
-    static final List<String> POOLS = List.of(System.getProperty("pools", "Agroal").split(","));
+    static final List<String> POOLS = List.of(System.getProperty("pools", "Agroal,PlainAgroal").split(","));
     private static final int SILENCES = Integer.getInteger("silences", 1);
     private static final int SIZE = 3;
     private static final Duration WAIT = Duration.ofSeconds(30);
@@ -146,7 +147,8 @@ class PoolsTest {
 
     private DataSource open(String name, PGSimpleDataSource source) throws SQLException {
         pool = switch (name) {
-            case "Agroal" -> agroal(source);
+            case "Agroal" -> agroal(source, new PostgreSQLExceptionSorter()); // Quarkus sets this sorter.
+            case "PlainAgroal" -> agroal(source, ExceptionSorter.emptyExceptionSorter());
             case "DBCP" -> dbcp(source);
             case "HikariCP" -> hikari(source);
             default -> throw new IllegalArgumentException("unknown pool " + name);
@@ -154,11 +156,9 @@ class PoolsTest {
         return pool;
     }
 
-    private static DataSource agroal(PGSimpleDataSource source) throws SQLException {
+    private static DataSource agroal(PGSimpleDataSource source, ExceptionSorter sorter) throws SQLException {
         var settings = new AgroalDataSourceConfigurationSupplier();
-        settings.connectionPoolConfiguration().maxSize(SIZE).acquisitionTimeout(WAIT)
-                // Quarkus sets this too. Without it, Agroal keeps lending a connection that has been closed.
-                .exceptionSorter(new PostgreSQLExceptionSorter())
+        settings.connectionPoolConfiguration().maxSize(SIZE).acquisitionTimeout(WAIT).exceptionSorter(sorter)
                 .connectionFactoryConfiguration().jdbcUrl(source.getUrl())
                 .principal(new NamePrincipal(source.getUser()))
                 .credential(new SimplePassword(Objects.toString(source.getPassword(), "")));
