@@ -14,6 +14,7 @@ mod acknowledge;
 mod check;
 mod check_state;
 mod connect;
+mod decoding_failure;
 mod fallback;
 mod memory;
 mod phase;
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::Listed;
+use postrider_postgres::internal::source::UNDECODABLE_ADVICE;
 use postrider_postgres::internal::source::watch::Watch;
 use postrider_postgres::{Admin, Error, FatalProblem, Reason, RelayTarget, Server};
 use postrider_relay::{CheckId, Frame, Lsn, Watermark};
@@ -135,8 +137,8 @@ impl Replication {
         if error.is_decoding_failure() {
             // The server may fail only while it streams large transactions.
             self.memory.protocol.fall_back(Instant::now(), Vec::new());
-            self.memory.on_decoding_failure(&error);
-            if let Some(why) = self.memory.repeated_decoding_failure() {
+            self.memory.decoding_failure.on_error(format!("{error}; {UNDECODABLE_ADVICE}"));
+            if let Some(why) = self.memory.decoding_failure.repeated() {
                 self.state = State::Waiting(Instant::now() + DECODING_PAUSE);
                 return SourceEvent::Disconnected(NoSession::Outage(why));
             }
@@ -207,7 +209,7 @@ impl EventSource for Replication {
 
     fn try_next(&mut self) -> Option<Frame> {
         let State::Active(session) = &mut self.state else { return None };
-        session.try_next()
+        session.try_next(&mut self.memory)
     }
 
     fn check(&mut self, id: CheckId) {
@@ -277,7 +279,7 @@ impl EventSource for Replication {
         let session = self.state.session()?;
         // After a decoding failure, the server can take long to reach the same WAL again.
         let problem =
-            self.settings.server.stray_address().or_else(|| self.memory.repeated_decoding_failure());
+            self.settings.server.stray_address().or_else(|| self.memory.decoding_failure.repeated());
         problem.map(|problem| (NotReady::Postgres, problem)).or_else(|| session.not_ready())
     }
 

@@ -1,10 +1,10 @@
 //! What the WAL source remembers from one session to the next.
 
-use postrider_postgres::internal::source::UNDECODABLE_ADVICE;
-use postrider_postgres::{DeliveredPosition, Error, Inspection, StandbyFacts};
+use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
 
+use super::decoding_failure::DecodingFailure;
 use super::protocol_choice::ProtocolChoice;
 use crate::config::Config;
 
@@ -16,19 +16,11 @@ pub(super) struct Memory {
     /// How many of the next checks must update [`DeliveredPosition::quarantine_lsn`].
     checks_after_quarantine_job: u8,
     pub(super) protocol: ProtocolChoice,
-    decoding_failure: Option<DecodingFailure>,
+    pub(super) decoding_failure: DecodingFailure,
     /// The coverage problems that have been logged, so that a new session does not repeat them.
     pub(super) coverage_warnings: Vec<String>,
     /// The same for the warning about `synchronous_standby_names`.
     synchronous_warning: Option<String>,
-}
-
-/// The latest internal error of the walsender.
-struct DecodingFailure {
-    /// The delivered position at that time.
-    position: Lsn,
-    /// The error with advice, unless it was the first at that position.
-    repeated: Option<String>,
 }
 
 impl Memory {
@@ -37,7 +29,7 @@ impl Memory {
             delivered: None,
             checks_after_quarantine_job: 0,
             protocol: ProtocolChoice::of(config),
-            decoding_failure: None,
+            decoding_failure: DecodingFailure::default(),
             coverage_warnings: Vec::new(),
             synchronous_warning: None,
         }
@@ -51,20 +43,6 @@ impl Memory {
 
     pub(super) fn delivered_lsn(&self) -> Lsn {
         self.delivered.as_ref().map_or(Lsn(0), |delivered| delivered.lsn)
-    }
-
-    pub(super) fn on_decoding_failure(&mut self, error: &Error) {
-        let repeated = self.blocking_failure().map(|_| format!("{error}; {UNDECODABLE_ADVICE}"));
-        self.decoding_failure = Some(DecodingFailure { position: self.delivered_lsn(), repeated });
-    }
-
-    /// Describes the failure if it has occurred repeatedly, and nothing was delivered since.
-    pub(super) fn repeated_decoding_failure(&self) -> Option<String> {
-        self.blocking_failure()?.repeated.clone()
-    }
-
-    fn blocking_failure(&self) -> Option<&DecodingFailure> {
-        self.decoding_failure.as_ref().filter(|failure| self.delivered_lsn() <= failure.position)
     }
 
     pub(super) fn on_quarantine_job(&mut self) {

@@ -109,7 +109,7 @@ impl SlotSession {
     fn on_wakeup(&mut self, memory: &mut Memory, wakeup: Wakeup) -> Result<Option<SourceEvent>, SessionEnd> {
         Ok(match wakeup {
             Wakeup::Frame(frame) => {
-                self.stall.on_frame(&frame);
+                self.on_frame(memory, &frame);
                 self.last_frame_at = Instant::now();
                 Some(SourceEvent::Frame(frame))
             }
@@ -137,12 +137,17 @@ impl SlotSession {
         })
     }
 
-    pub(super) fn try_next(&mut self) -> Option<Frame> {
+    fn on_frame(&mut self, memory: &mut Memory, frame: &Frame) {
+        self.stall.on_frame(frame);
+        memory.decoding_failure.on_frame(frame);
+    }
+
+    pub(super) fn try_next(&mut self, memory: &mut Memory) -> Option<Frame> {
         if let Some(rows) = &mut self.backfill {
             return rows.try_next();
         }
         let Phase::Reading(reading) = &mut self.phase else { return None };
-        reading.stream.try_next().inspect(|frame| self.stall.on_frame(frame))
+        reading.stream.try_next().inspect(|frame| self.on_frame(memory, frame))
     }
 
     pub(super) fn acknowledge(&mut self, memory: &mut Memory, watermark: Watermark) {
