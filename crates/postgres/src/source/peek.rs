@@ -133,9 +133,16 @@ pub(super) async fn peek(
     {
         let copy = format!("(pg_copy_logical_replication_slot({name}, {PROBE_SLOT}, true)).slot_name");
         let peeked = decode(admin, target, &copy, until, limit).await;
-        // Without a free slot, wait for standbys that are connected, as the stream would.
         if !peeked.error.as_ref().is_some_and(lacks_free_slot) || standbys.unavailable().is_some() {
             return peeked;
+        }
+        // Without a free slot, use the slot itself, but only if the standbys answer. The server would keep the slot during that
+        // wait even after its client has exited. It sends its first notice about the snapshot after the wait.
+        if limit.is_none() {
+            let tried = decode(admin, target, &name, until, Some(BRIEF)).await;
+            if (tried.snapshot, tried.end) == (Snapshot::Unknown, End::TimedOut) {
+                return peeked;
+            }
         }
     }
     let peeked = decode(admin, target, &name, until, limit).await;

@@ -34,7 +34,7 @@ use decision::{Doubt, Extent, Facts, Peeked, Step, first_step, step_after};
 
 const CHECK: &str = "check where the slot starts decoding";
 const CHECK_COPY: &str = "check a copy of the slot, which needs a free replication slot while a standby in \
-    synchronized_standby_slots is absent";
+    synchronized_standby_slots is absent or does not answer";
 const WAIT: &str = "wait until the slot decodes new transactions, which needs a free replication slot";
 const AWAITS_SNAPSHOT: &str = "nothing is delivered until the server has built a snapshot, which requires open \
     transactions to end (see pg_stat_activity and pg_prepared_xacts)";

@@ -190,7 +190,12 @@ mod extended {
         let receiver = Pid::from_raw(receiver.get(0));
         kill(receiver, Signal::SIGSTOP)?;
         cluster.write().await?;
-        let found = cluster.expect_finding("PR-035", "open transactions").await;
+        let found = async {
+            cluster.expect_finding("PR-035", "open transactions").await?;
+            cluster.execute(FILL_SLOTS).await?;
+            cluster.expect_finding("PR-035", "needs a free replication slot").await
+        };
+        let found = found.await;
         kill(receiver, Signal::SIGCONT)?;
         found
     }
