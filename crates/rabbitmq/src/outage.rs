@@ -76,8 +76,12 @@ impl Outage {
 
     /// Adds the advice for a broker that has refused a channel.
     pub(crate) fn with_channel_hint(self, lanes: usize) -> Self {
-        let hint =
-            format!("each relay needs {lanes} channels, so lower rabbitmq.lanes or raise the broker's limit");
+        let hint = match lanes {
+            1 => "each relay needs one channel, so raise the broker's limit".to_owned(),
+            _ => format!(
+                "each relay needs {lanes} channels, so lower rabbitmq.lanes or raise the broker's limit"
+            ),
+        };
         Self::new(self.kind, format!("{self}; {hint}"))
     }
 
