@@ -6,6 +6,7 @@ import gc
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
+from types import SimpleNamespace
 from typing import Any, NoReturn, cast
 
 from sqlalchemy import create_engine
@@ -163,6 +164,32 @@ class Bystanders(Quiet):
 
         self.check_cleanup(lambda rows: save(enumerate(rows)))
         self.check_cleanup(lambda rows: save(csv.DictReader(map(str, rows), ["name"])))
+
+    def test_a_wrapped_generator_is_still_ended_together_with_an_unrelated_one(self) -> None:
+        def fail(*_: object) -> None:
+            fail_holding(it for it in "ab")
+
+        def in_variable(rows: Iterator[None]) -> None:
+            known, rows = dict.fromkeys(map(str, range(20_000))), cast(Any, enumerate(rows))
+            next(rows)
+            fail(known)
+
+        def in_attribute(rows: Iterator[None]) -> None:
+            importer = SimpleNamespace(rows=rows)
+            del rows
+            next(importer.rows)
+            fail()
+
+        self.check_cleanup(in_variable)
+        self.check_cleanup(in_attribute)
+
+    def test_a_generator_expression_for_executemany_costs_the_handler_no_variables(self) -> None:
+        def fail(_: object, database: Any) -> None:
+            divisor = 0
+            with database.cursor() as cursor:
+                cursor.executemany("select 1 / %s", ((it,) for it in [divisor] * 50_000))
+
+        self.assertIn("divisor", variables_after(postrider.django.Database(), fail))
 
     def test_a_generator_that_a_finished_coroutine_holds_is_still_ended(self) -> None:
         async def upload(rows: Iterator[None]) -> None:

@@ -25,22 +25,31 @@ from types import FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 from weakref import WeakSet
 
-#: How many references are followed from a generator to one that feeds it, as through `csv.DictReader`.
-_DEPTH = 6
-#: The most objects that are examined at each depth, so that a large list does not delay the rollback.
+#: A plain SQL error can interrupt a generator of these packages, or one that was passed to them.
+_LIBRARIES = ("django.", "psycopg.", "sqlalchemy.")
+#: How many references are followed from a variable to an iterator, such as an attribute of `self`.
+_DEPTH_TO_ITERATOR = 2
+#: How many are followed from there to a generator, as through `csv.DictReader`.
+_DEPTH_TO_GENERATOR = 5
+#: The most references that are followed from one object, so that a large list hides no other variable.
+_WIDTH = 100
+#: The most objects that are examined at each depth, so that the rollback is not delayed.
 _BREADTH = 10_000
 
 
 def release_generators(error: BaseException) -> None:
     """Clears the frames in which a variable is an unfinished generator, so that its cleanup runs now.
 
-    Another frame can refer to the same generator, for example in the `*args` of a decorator, or to the
-    generator that feeds it. While one of those survives, the other frames are therefore cleared too,
+    Another frame can refer to the same generator, for example in the `*args` of a decorator, or to another
+    one through an iterator. While one of those survives, the other frames are therefore cleared too,
     beginning with the innermost.
     """
     frames = list(_frames_of(error))
-    unfinished = WeakSet(_with_sources(it for frame in frames for it in _generators_in(frame)))
-    for frame in sorted(reversed(frames), key=lambda it: not _generators_in(it)):
+    own = [it for it in frames if not str(it.f_globals.get("__name__")).startswith(_LIBRARIES)]
+    if not any(map(_holds_generator, own)):
+        return
+    unfinished = WeakSet(_generators_near(own))
+    for frame in sorted(reversed(frames), key=lambda it: not _holds_generator(it)):
         if unfinished:
             _clear(frame)
 
@@ -51,10 +60,14 @@ def release_all(error: BaseException) -> None:
         _clear(frame)
 
 
-def _generators_in(frame: FrameType) -> list[object]:
+def _variables(frame: FrameType) -> list[object]:
     if not frame.f_code.co_flags & CO_OPTIMIZED:
         return []  # This is no function. The variables of `eval` are in any mapping of the application.
-    return [it for it in list(frame.f_locals.values()) if _is_unfinished(it)]
+    return list(frame.f_locals.values())
+
+
+def _holds_generator(frame: FrameType) -> bool:
+    return any(map(_is_unfinished, _variables(frame)))
 
 
 def _is_unfinished(value: object) -> bool:
@@ -62,12 +75,19 @@ def _is_unfinished(value: object) -> bool:
     return type(value) is GeneratorType and getgeneratorstate(value) == GEN_SUSPENDED
 
 
-def _with_sources(generators: Iterable[object]) -> Iterator[object]:
-    """The generators, and the unfinished ones that they reach, for example through `enumerate`."""
-    level = list(generators)
-    for _ in range(_DEPTH):
-        yield from filter(_is_unfinished, level)
-        level = list(islice((it for value in level for it in _held_by(value)), _BREADTH))
+def _generators_near(frames: Iterable[FrameType]) -> Iterator[object]:
+    """The unfinished generators among the variables, and those behind an iterator such as `enumerate`."""
+    nearby = _reached((it for frame in frames for it in _variables(frame)), _DEPTH_TO_ITERATOR)
+    iterators = (it for it in nearby if issubclass(type(it), Iterator))
+    return filter(_is_unfinished, _reached(iterators, _DEPTH_TO_GENERATOR))
+
+
+def _reached(values: Iterable[object], depth: int) -> Iterator[object]:
+    level = list(values)
+    yield from level
+    for _ in range(depth):
+        level = list(islice((it for value in level for it in _held_by(value)[:_WIDTH]), _BREADTH))
+        yield from level
 
 
 def _held_by(value: Any) -> list[object]:
