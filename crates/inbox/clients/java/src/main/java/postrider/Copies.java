@@ -32,7 +32,11 @@ final class Copies {
             }
             LockSupport.parkNanos(PAUSE_NANOS);
         }
-        new WatchedConnection(database, driver).closeSocket();
+        try {
+            WatchedConnection.behind(database).closeSocket();
+        } catch (SQLException unknownHandle) {
+            new WatchedConnection(database, driver).closeSocket();
+        }
         try {
             copy.cancelCopy(); // Even if this fails, it wakes a thread that is waiting behind the COPY.
         } catch (SQLException closed) {

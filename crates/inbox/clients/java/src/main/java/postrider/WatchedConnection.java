@@ -87,6 +87,11 @@ record WatchedConnection(Connection handle, BaseConnection driver) {
         try {
             var inner = database.getMetaData().getConnection();
             // Some pools reveal the driver's connection here, which stays open when it is given back.
+            if (inner instanceof BaseConnection && inner != database) {
+                try (var statement = database.createStatement()) {
+                    inner = statement.getConnection();
+                }
+            }
             return inner == null || inner instanceof BaseConnection ? database : inner;
         } catch (SQLFeatureNotSupportedException | RuntimeException noMetadata) {
             return database;

@@ -30,6 +30,7 @@ import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.FieldSource;
 import org.postgresql.PGConnection;
 import org.postgresql.ds.PGSimpleDataSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 
 /**
  * An application's pool gets back every connection that the library gives up. Needs DATABASE_URL: a database with the
@@ -70,6 +71,13 @@ class PoolsTest {
     @Execution(ExecutionMode.CONCURRENT)
     void silentConnectionsGoBackThroughSpring(String name) throws Exception {
         checkSilences(Subject.spring(open(name, proxy.source)));
+    }
+
+    @ParameterizedTest
+    @FieldSource("POOLS")
+    @Execution(ExecutionMode.CONCURRENT)
+    void silentConnectionsGoBackThroughAProxy(String name) throws Exception {
+        checkSilences(new Pool(new LazyConnectionDataSourceProxy(open(name, proxy.source))));
     }
 
     @ParameterizedTest
