@@ -4,6 +4,7 @@
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
 import { describe, it } from 'node:test';
+import { setTimeout } from 'node:timers/promises';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
 import { Processor, withDrizzle } from 'postrider';
@@ -81,8 +82,10 @@ for (const driver of Object.keys(DRIVERS)) {
           };
           assert.equal(await handle((tx) => nest(tx, depth, next)), 'process');
           assert.deepEqual(await written(), ['next']);
-          // Postgres.js sends nothing when a step returns, so the library has nothing to refuse.
+          // With Postgres.js, the library refuses only statements, and a step otherwise keeps its own result.
           if (driver === 'Postgres.js' && name === 'returns') assert.equal(outcome.status, 'fulfilled');
+          else if (driver === 'Postgres.js' && name === 'fails')
+            assert.match(outcome.reason.message, /step failed/);
           else assert.match(String(outcome.reason?.cause ?? outcome.reason), /the handler has returned/);
         });
       }
@@ -114,4 +117,62 @@ it('Postgres.js still runs the array of statements that a step returns', async (
   const { handle, written } = await open(t, 'Postgres.js');
   await handle((tx) => tx.transaction((inner) => [insert(inner, 'a'), insert(inner, 'b')]));
   assert.deepEqual(await written(), ['a', 'b']);
+});
+
+it('Postgres.js rolls back a step that its handler aborts before it returns', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const [started, abort] = [signal(), new AbortController()];
+  const step = async (tx) => {
+    await insert(tx, 'half');
+    started.send();
+    await setTimeout(60_000, null, { signal: abort.signal });
+  };
+  await handle(async (tx) => {
+    await insert(tx, 'kept');
+    await Promise.race([tx.transaction(step), started]);
+    abort.abort();
+  });
+  assert.deepEqual(await written(), ['kept']);
+});
+
+it('a late step of Postgres.js that has caught an SQL error undoes nothing of the next message', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const [started, resumed] = [signal(), signal()];
+  let late;
+  const fail = async (tx) => {
+    late = tx.transaction((inner) =>
+      inner
+        .execute('select 1 / 0')
+        .catch(started.send)
+        .then(() => resumed),
+    );
+    await started;
+    throw new Error('the call failed');
+  };
+  await assert.rejects(handle(fail), /the call failed/);
+  const next = async (tx) => {
+    await insert(tx, 'next');
+    resumed.send();
+    await Promise.allSettled([late]);
+  };
+  assert.equal(await handle((tx) => tx.transaction(next)), 'process');
+  assert.deepEqual(await written(), ['next']);
+});
+
+it('a step of Postgres.js that a failed handler could not await does not end the process', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const [started, resumed] = [signal(), signal()];
+  const step = async (tx) => {
+    started.send();
+    await resumed;
+    await insert(tx, 'late');
+  };
+  const fail = async (tx) => {
+    const running = tx.transaction(step);
+    await started.then(() => Promise.reject(new Error('the call failed')));
+    await running;
+  };
+  await assert.rejects(handle(fail), /the call failed/);
+  resumed.send(); // An unhandled rejection would fail this test.
+  assert.deepEqual(await written(), []);
 });

@@ -4,6 +4,7 @@
  * another message.
  */
 
+import { setImmediate } from 'node:timers/promises';
 import type { Client } from 'pg';
 
 type Members = Record<PropertyKey, unknown>;
@@ -15,12 +16,19 @@ export const RETURNED = Symbol('returned');
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   let returned = false;
-  const guard = (client: object) => guarded(client, () => returned, 'the handler has returned');
+  const steps: Promise<unknown>[] = [];
+  const guard = (client: object) => guarded(client, () => returned, 'the handler has returned', steps);
   const members: Members = Object(transaction);
   try {
     if (isDrizzle(members)) await handler(withClient(members, guard) as T);
     else if (isPg(members)) await handler(guard(members) as T);
     else await handler(transaction);
+    // A step that the handler has just aborted must roll back before the commit.
+    if (steps.length) await setImmediate();
+  } catch (error) {
+    // The handler may have failed before it could await a step. Refusing that step must not end the process.
+    for (const step of steps) step.catch(() => {});
+    throw error;
   } finally {
     returned = true;
   }
@@ -44,8 +52,16 @@ function isDrizzle(value: Members): boolean {
 /** The methods by which pg and Drizzle's drivers send a statement, or close the connection. */
 const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
-/** A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. */
-export function guarded(client: object, isReturned: () => boolean, reason: string): object {
+/**
+ * A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. The
+ * nested transactions of Postgres.js are added to `steps`.
+ */
+export function guarded(
+  client: object,
+  isReturned: () => boolean,
+  reason: string,
+  steps: Promise<unknown>[] = [],
+): object {
   return new Proxy(client, {
     get(target, name) {
       if (name === RETURNED) return isReturned();
@@ -56,9 +72,14 @@ export function guarded(client: object, isReturned: () => boolean, reason: strin
         if (!isReturned()) {
           if (name !== 'savepoint' || typeof callback !== 'function') return member.apply(target, values);
           const start = (work: Work) => member.call(target, ...values.slice(0, -1), work);
-          return guardedSavepoint(start, callback as Work, isReturned, reason);
+          const work: Work = (inner) => (callback as Work)(guarded(inner, isReturned, reason, steps));
+          const step = guardedSavepoint(start, work, isReturned);
+          steps.push(step);
+          return step;
         }
-        const error = refusal(reason);
+        const error = new Error(
+          `the transaction has ended: ${reason}, so its database connection can no longer be used`,
+        );
         // Drizzle calls a method of this result, so nothing would handle a rejected promise.
         if (name === 'unsafe') throw error;
         if (name !== 'query' || typeof callback !== 'function') return Promise.reject(error);
@@ -68,30 +89,27 @@ export function guarded(client: object, isReturned: () => boolean, reason: strin
   });
 }
 
-/** Extends a guard to a nested transaction of Postgres.js, which gives `work` a client of its own. */
+/** Runs a nested transaction of Postgres.js, and hides its end from the driver once `isReturned` holds. */
 function guardedSavepoint(
   start: (work: Work) => Promise<unknown>,
   work: Work,
   isReturned: () => boolean,
-  reason: string,
 ): Promise<unknown> {
   return new Promise((resolve, reject) => {
     start(async (client) => {
       try {
-        const result = work(guarded(client, isReturned, reason));
-        return await (Array.isArray(result) ? Promise.all(result) : result); // The driver accepts both.
+        const result = work(client);
+        const value = await (Array.isArray(result) ? Promise.all(result) : result); // The driver accepts both.
+        if (!isReturned()) return value;
+        resolve(value);
       } catch (error) {
         if (!isReturned()) throw error;
-        reject(refusal(reason));
-        // If this function failed, the driver could send ROLLBACK TO in the transaction of another message.
-        return new Promise(() => {});
+        reject(error);
       }
+      // The driver could send ROLLBACK TO in the transaction of another message, even for an error that `work` has caught.
+      return new Promise(() => {});
     }).then(resolve, reject);
   });
-}
-
-function refusal(reason: string): Error {
-  return new Error(`the transaction has ended: ${reason}, so its database connection can no longer be used`);
 }
 
 /** A view of a Drizzle transaction. Its query builders and nested transactions all start from its session's client. */
