@@ -46,8 +46,8 @@ pub(super) struct Event {
     pub(super) state: State,
     /// The id of the outbox row.
     pub(super) id: Option<String>,
-    aggregate_type: Option<String>,
-    aggregate_id: Option<String>,
+    pub(super) aggregate_type: Option<String>,
+    pub(super) aggregate_id: Option<String>,
     event_type: Option<String>,
     /// The due time, if that has passed. Otherwise the event's time, or its commit time if only the quarantine has it.
     pub(super) time: Option<String>,

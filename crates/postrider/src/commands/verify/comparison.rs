@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::doubts::Doubts;
 use super::expected::{Expected, Subscription};
 use super::fix::MissingEvents;
-use super::verdict::{Absent, Evidence, Record, Verdict, judge};
+use super::verdict::{Absent, Evidence, PROBABLY_LOST, Record, Verdict, judge};
 use crate::cli::Verify;
 use crate::commands::find::events::{self, RowReader};
 use crate::commands::find::{Event, outstanding_events};
@@ -28,7 +28,7 @@ pub(super) struct Outcome {
     pub(super) unknown: BTreeMap<&'static str, u64>,
     /// The waiting and unknown events that do not pass `--strict`.
     pub(super) unproven: BTreeMap<&'static str, u64>,
-    /// The first of them, up to `--limit`.
+    /// The first of them, up to `--limit`. Without `--strict`, only those that cause exit code 1.
     pub(super) unproven_events: Vec<Unproven>,
     pub(super) missing: MissingEvents,
     /// The latest missing events, up to `--limit`, each with the number of its table and its value for `--id`.
@@ -53,6 +53,7 @@ pub(super) struct Comparison<'a> {
     subscription: Subscription<'a>,
     reader: RowReader,
     limit: usize,
+    is_strict: bool,
     skew_us: i64,
     /// Until this time, the comparison waits for an event that the consumer has not completed.
     grace_until: Instant,
@@ -80,6 +81,7 @@ impl<'a> Comparison<'a> {
             subscription: Subscription::new(config, &args.bind, types),
             reader: RowReader::new(config, false),
             limit: args.limit as usize,
+            is_strict: args.strict,
             skew_us: inbox.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
             asks_relay: Cell::new(true),
@@ -204,6 +206,7 @@ impl<'a> Comparison<'a> {
             };
             if verdict == Verdict::Missing {
                 self.outcome.missing.add(page.table, row, expected, is_filtered[at]);
+                self.outcome.missing.add_aggregate(page.table, &event);
                 self.outcome.events.push((event, page.table, row.id.clone().unwrap_or_default()));
             }
             self.count(row, expected, verdict);
@@ -231,7 +234,7 @@ impl<'a> Comparison<'a> {
         outcome.missing.avoid(row);
         if !verdict.is_accounted_for() {
             *outcome.unproven.entry(reason).or_default() += 1;
-            if outcome.unproven_events.len() < self.limit {
+            if (self.is_strict || reason == PROBABLY_LOST) && outcome.unproven_events.len() < self.limit {
                 let message_id = expected.messages.first().map(|message| message.id.clone());
                 outcome.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
             }

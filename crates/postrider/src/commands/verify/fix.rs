@@ -12,6 +12,7 @@ use postrider_relay::internal::{Quotes, ShellCommand};
 use postrider_relay::rfc3339_us;
 
 use super::expected::Expected;
+use crate::commands::find::Event;
 
 /// Up to this many events are always named by their ids.
 const FEW: u64 = 50;
@@ -37,6 +38,10 @@ pub(super) struct MissingEvents {
     types: BTreeSet<String>,
     /// The types of the events that are neither missing nor handled. It is incomplete once it has [`TYPES_MAX`] elements.
     avoided_types: BTreeSet<String>,
+    /// For a hash of each aggregate, the table of its events.
+    aggregates: HashMap<u64, usize>,
+    /// An aggregate may have events in several tables, so their order must be kept across those tables.
+    spans_tables: bool,
     pub(super) needs: Needs,
 }
 
@@ -77,6 +82,14 @@ impl MissingEvents {
         self.needs.is_filtered |= is_filtered;
         self.needs.has_extra_route |= expected.has_extra_route;
         self.needs.has_sequence_number |= expected.has_sequence_number;
+    }
+
+    pub(super) fn add_aggregate(&mut self, table: usize, event: &Event) {
+        if !self.spans_tables && event.aggregate_id.is_some() {
+            let hash = self.hasher.hash_one((&event.aggregate_type, &event.aggregate_id));
+            self.spans_tables =
+                *self.aggregates.entry(hash).or_insert(table) != table || self.aggregates.len() > IDS_MAX;
+        }
     }
 
     /// Notes an event that is neither missing nor handled.
@@ -126,6 +139,9 @@ impl MissingEvents {
                 let ids = events.iter().map(|(_, id)| id.clone()).collect();
                 have_shared_ids(scan, &EventFilter { ids, ..EventFilter::default() }).await?
             };
+        if names_tables && !self.spans_tables {
+            events.sort_by_key(|(table, _)| *table); // Otherwise each change of the table would need another command.
+        }
         let runs = events.chunk_by(|(one, _), (other, _)| !names_tables || one == other);
         let commands = runs.flat_map(|run| {
             let replay = if names_tables { for_table(replay, scan, run[0].0) } else { replay.clone() };

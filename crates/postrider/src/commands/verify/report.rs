@@ -32,9 +32,9 @@ pub(super) struct Report {
     queue: Option<Queue>,
     since: Option<String>,
     until: Option<String>,
-    /// Only with `--strict`.
+    /// Only with `--strict`, or if an event is probably lost.
     #[serde(flatten)]
-    strict: Option<Strict>,
+    failing: Option<Failing>,
     #[serde(skip)]
     outcome: Outcome,
     #[serde(skip)]
@@ -45,7 +45,7 @@ pub(super) struct Report {
 }
 
 #[derive(Serialize)]
-struct Strict {
+struct Failing {
     /// How many of the waiting and unknown events do not pass.
     unproven: u64,
     unproven_events: Vec<Unproven>,
@@ -84,10 +84,12 @@ impl Report {
             event
         };
         let events = outcome.events.drain(..).map(with_step).collect();
-        let strict = Strict {
-            unproven: outcome.unproven.values().sum(),
-            unproven_events: std::mem::take(&mut outcome.unproven_events),
+        let unproven = if args.strict {
+            Some(outcome.unproven.values().sum())
+        } else {
+            outcome.unproven.get(PROBABLY_LOST).copied()
         };
+        let unproven_events = std::mem::take(&mut outcome.unproven_events);
         Ok(Self {
             handled: outcome.handled,
             waiting: outcome.waiting.values().sum(),
@@ -98,7 +100,7 @@ impl Report {
             queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
             since,
             until,
-            strict: args.strict.then_some(strict),
+            failing: unproven.map(|unproven| Failing { unproven, unproven_events }),
             outcome,
             fix,
             is_direct: queue.is_some(),
@@ -106,16 +108,14 @@ impl Report {
     }
 
     pub(super) fn passes(&self) -> bool {
-        self.missing == 0
-            && !self.outcome.unknown.contains_key(PROBABLY_LOST)
-            && self.strict.as_ref().is_none_or(|strict| strict.unproven == 0)
+        self.missing == 0 && self.failing.as_ref().is_none_or(|failing| failing.unproven == 0)
     }
 
     /// The last line of the output, which says what the comparison has not proved.
     pub(super) fn unproven(&self) -> Option<String> {
         let events = Some(parts(&self.outcome.unproven)).filter(|events| !events.is_empty());
         let all: Vec<_> = events.into_iter().chain(self.outcome.doubts.iter().cloned()).collect();
-        let advice = if self.strict.is_some() { "" } else { " (--strict would fail)" };
+        let advice = if self.failing.is_some() { "" } else { " (--strict would fail)" };
         (!all.is_empty()).then(|| escape(&format!("unproven{advice}: {}", all.join(". Also, "))))
     }
 
@@ -140,12 +140,12 @@ impl Report {
         if !self.events.is_empty() {
             page.extend(["\n", &find::table(&self.events), "\n"]);
         }
-        if let Some(strict) = self.strict.as_ref().filter(|strict| strict.unproven > 0) {
+        if let Some(failing) = self.failing.as_ref().filter(|failing| failing.unproven > 0) {
             let cells = |event: &Unproven| {
                 let [id, message_id] = [&event.id, &event.message_id].map(|id| escape_or_dash(id.as_deref()));
                 vec![id, message_id, event.reason.to_owned()]
             };
-            let rows: Vec<_> = strict.unproven_events.iter().map(cells).collect();
+            let rows: Vec<_> = failing.unproven_events.iter().map(cells).collect();
             let gap = if self.events.is_empty() { "\n" } else { "" };
             page.extend([gap, &Table::new(&["id", "message id", "unproven"]).render(&rows), "\n"]);
         }

@@ -107,6 +107,7 @@ pub(super) fn judge(evidence: &Evidence) -> Verdict {
             let sent_us = written_us.max(event.due_us.map(|us| us.saturating_sub(evidence.skew_us)));
             let is_pruned = |sent_us| event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us));
             let stated_us = inserted_us.or(committed_us).or(event_us).max(event.due_us);
+            let stated_us = stated_us.map(|us| us.saturating_sub(evidence.skew_us));
             match (
                 judge_absent(&event, is_pruned(stated_us)),
                 is_pruned(sent_us.map(|us| us.saturating_sub(DRIFT_US))),

@@ -171,4 +171,7 @@ fn a_loss_within_the_margins_is_probably_lost() {
         let age = Age { event_us: Some(NOW_US - hours * HOUR_US), ..Age::default() };
         assert_eq!(judge(&Evidence { age, skew_us: 0, record }), expected, "{hours} hours ago");
     }
+    // The inbox's clock is three seconds behind, so it has pruned an event that seems newer than its oldest row.
+    let age = Age { committed_us: Some(NOW_US - 22 * HOUR_US + SECOND_US), ..Age::default() };
+    assert_eq!(judge(&Evidence { age, skew_us: 3 * SECOND_US, record }), Verdict::Unknown(PRUNED));
 }

@@ -239,8 +239,9 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
     let env = TestEnv::with_tables("verify tables", tables, &settings).await?;
     let inbox = inbox_without_operator(&env).await?;
     let mut relay = env.start_relay().await?;
-    env.execute("insert into a select generate_series(1, 120); insert into b select generate_series(1, 120)")
-        .await?;
+    // The times of the two tables alternate.
+    let rows = "select n, 'placed', '1', now() + n * interval '1 microsecond' from generate_series(1, 120) n";
+    env.execute(&format!("insert into a {rows}; insert into b {rows}")).await?;
     env.wait_acknowledged().await?;
     env.queue.purge().await?;
     inbox
@@ -251,7 +252,9 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
         .await?;
 
     let report = wait_counts(&env.admin, "--until now", [179, 0, 61, 0]).await?;
-    for step in serde_json::from_value::<Vec<String>>(report["next_steps"].clone())? {
+    let steps: Vec<String> = serde_json::from_value(report["next_steps"].clone())?;
+    assert_eq!(steps.len(), 2, "{steps:?}");
+    for step in steps {
         let words = shlex::split(&step).context("split the command")?;
         env.admin.expect(&words[1..].iter().map(String::as_str).collect::<Vec<_>>()).await?;
     }
@@ -266,6 +269,31 @@ async fn the_fix_sends_only_the_missing_rows_of_tables_that_share_their_ids() ->
         (1..=60).map(|half| format!("a-{}", 2 * half)).chain(["b-3".to_owned()]).collect::<Vec<_>>()
     );
     relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn an_event_that_is_probably_lost_is_named_without_strict() -> Result<()> {
+    let table =
+        "create table a (id integer primary key, event_type text, payload json, occurred_at timestamptz)";
+    let settings = [("outbox.table", "public.a"), ("outbox.ordered", "false")];
+    let env = TestEnv::with_tables("verify margin", table, &settings).await?;
+    inbox_without_operator(&env).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute(
+        "insert into a values (7, 'placed', '1', now() - interval '11 hours');
+         insert into postrider.inbox_window (consumer, redelivery, resubmission, replay) values ('billing', '1h', '14h', '7h');
+         insert into postrider.inbox (consumer, message_id, status, completed_at)
+         values ('billing', 'old', 'completed', now() - interval '23 hours'), ('billing', 'new', 'completed', now())",
+    )
+    .await?;
+    env.wait_acknowledged().await?;
+    relay.expect_drain().await?;
+
+    let (printed, _) = expect(&env.admin, "verify --consumer billing --json", 1).await?;
+    assert_eq!(serde_json::from_str::<Value>(&printed)?["unproven_events"][0]["id"], "7", "{printed}");
+    let (page, _) = expect(&env.admin, "verify --consumer billing", 1).await?;
+    assert!(page.lines().any(|line| line.starts_with("7\t")) && !page.contains("would fail"), "{page}");
+    Ok(())
 }
 
 #[tokio::test]
