@@ -57,7 +57,7 @@ mod tests {
             for step in steps.split(' ') {
                 match step.parse() {
                     Ok(lsn) => {
-                        failure.on_frame(&Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false })
+                        failure.on_frame(&Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false });
                     }
                     Err(_) => failure.on_error("an internal error".to_owned()),
                 }
