@@ -180,6 +180,13 @@ class Bystanders(Quiet):
             next(importer.rows)
             fail()
 
+        def in_closure(rows: Iterator[None]) -> None:
+            readers = {"rows": (lambda source: lambda: next(source))(rows)}
+            del rows
+            readers["rows"]()
+            fail()
+
+        self.check_cleanup(in_closure)
         self.check_cleanup(in_variable)
         self.check_cleanup(in_attribute)
 

@@ -28,7 +28,7 @@ from weakref import WeakSet
 #: A plain SQL error can interrupt a generator of these packages, or one that was passed to them.
 _LIBRARIES = ("django.", "psycopg.", "sqlalchemy.")
 #: How many references are followed from a variable to an iterator, such as an attribute of `self`.
-_DEPTH_TO_ITERATOR = 2
+_DEPTH_TO_ITERATOR = 4
 #: How many are followed from there to a generator, as through `csv.DictReader`.
 _DEPTH_TO_GENERATOR = 5
 #: The most references that are followed from one object, so that a large list hides no other variable.
@@ -78,7 +78,7 @@ def _is_unfinished(value: object) -> bool:
 def _generators_near(frames: Iterable[FrameType]) -> Iterator[object]:
     """The unfinished generators among the variables, and those behind an iterator such as `enumerate`."""
     nearby = _reached((it for frame in frames for it in _variables(frame)), _DEPTH_TO_ITERATOR)
-    iterators = (it for it in nearby if issubclass(type(it), Iterator))
+    iterators = (it for it in nearby if hasattr(type(it), "__next__"))
     return filter(_is_unfinished, _reached(iterators, _DEPTH_TO_GENERATOR))
 
 
@@ -94,8 +94,10 @@ def _held_by(value: Any) -> list[object]:
     if type(value) is GeneratorType:
         frame = value.gi_frame
         return list(frame.f_locals.values()) if frame else []
-    # These would lead to the whole program.
-    is_global = issubclass(type(value), (type, ModuleType, FunctionType, FrameType))
+    if type(value) is FunctionType:
+        return list(value.__closure__ or ())
+    # These would lead to the whole program, as the globals of a function would.
+    is_global = issubclass(type(value), (type, ModuleType, FrameType))
     return [] if is_global else gc.get_referents(value)
 
 
