@@ -4,7 +4,7 @@
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
 import { describe, it } from 'node:test';
-import { setTimeout } from 'node:timers/promises';
+import { setImmediate, setTimeout } from 'node:timers/promises';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
 import { Processor, withDrizzle } from 'postrider';
@@ -132,6 +132,34 @@ it('Postgres.js rolls back a step that its handler aborts before it returns', as
     await Promise.race([tx.transaction(step), started]);
     abort.abort();
   });
+  assert.deepEqual(await written(), ['kept']);
+});
+
+it('Postgres.js rolls back a step that is aborted during a statement', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const [started, abort] = [signal(), new AbortController()];
+  const step = async (tx) => {
+    await insert(tx, 'half');
+    started.send();
+    await tx.execute('select pg_sleep(0.1)');
+    abort.signal.throwIfAborted();
+  };
+  await handle(async (tx) => {
+    await Promise.race([tx.transaction(step), started]);
+    await setTimeout(1); // The driver has then sent the statement.
+    abort.abort();
+  });
+  assert.deepEqual(await written(), []);
+});
+
+it('Postgres.js refuses a late statement at once if every step has ended', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  let late;
+  await handle(async (tx) => {
+    await tx.transaction((inner) => insert(inner, 'kept'));
+    late = Promise.allSettled([setImmediate().then(() => insert(tx, 'late'))]);
+  });
+  await late;
   assert.deepEqual(await written(), ['kept']);
 });
 

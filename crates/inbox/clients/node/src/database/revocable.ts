@@ -8,6 +8,7 @@ import { setImmediate } from 'node:timers/promises';
 import type { Client } from 'pg';
 
 type Members = Record<PropertyKey, unknown>;
+type Executor = { execute(statement: string): Promise<unknown> };
 type Work = (client: object) => unknown;
 
 /** A lent client answers this property with whether its handler has returned. */
@@ -16,15 +17,14 @@ export const RETURNED = Symbol('returned');
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   let returned = false;
-  const steps: Promise<unknown>[] = [];
+  const steps = new Set<Promise<unknown>>();
   const guard = (client: object) => guarded(client, () => returned, 'the handler has returned', steps);
   const members: Members = Object(transaction);
   try {
     if (isDrizzle(members)) await handler(withClient(members, guard) as T);
     else if (isPg(members)) await handler(guard(members) as T);
     else await handler(transaction);
-    // A step that the handler has just aborted must roll back before the commit.
-    if (steps.length) await setImmediate();
+    if (steps.size) await letStepsReact(transaction as Executor);
   } catch (error) {
     // The handler may have failed before it could await a step. Refusing that step must not end the process.
     for (const step of steps) step.catch(() => {});
@@ -32,6 +32,12 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
   } finally {
     returned = true;
   }
+}
+
+/** A step that the handler has just aborted must roll back before the commit, even if its statement is still running. */
+async function letStepsReact(transaction: Executor): Promise<void> {
+  await transaction.execute('select 1').catch(() => {}); // An error also ends the library's next statement.
+  await setImmediate();
 }
 
 /** The pg client of a transaction, if that shows it. pg-native does not count, because it has no socket. */
@@ -54,13 +60,13 @@ const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
 /**
  * A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. The
- * nested transactions of Postgres.js are added to `steps`.
+ * nested transactions of Postgres.js are in `steps` while they are open.
  */
 export function guarded(
   client: object,
   isReturned: () => boolean,
   reason: string,
-  steps: Promise<unknown>[] = [],
+  steps = new Set<Promise<unknown>>(),
 ): object {
   return new Proxy(client, {
     get(target, name) {
@@ -73,8 +79,8 @@ export function guarded(
           if (name !== 'savepoint' || typeof callback !== 'function') return member.apply(target, values);
           const start = (work: Work) => member.call(target, ...values.slice(0, -1), work);
           const work: Work = (inner) => (callback as Work)(guarded(inner, isReturned, reason, steps));
-          const step = guardedSavepoint(start, work, isReturned);
-          steps.push(step);
+          const step = guardedSavepoint(start, work, isReturned).finally(() => steps.delete(step));
+          steps.add(step);
           return step;
         }
         const error = new Error(
