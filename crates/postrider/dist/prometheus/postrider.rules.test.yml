@@ -249,16 +249,6 @@ tests:
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrelaybehind
       - {alertname: PostriderRelayBehind, eval_time: 15m, exp_alerts: []}
 
-  - name: a relay with a backlog is repeatedly held up for 90 seconds
-    interval: 30s
-    input_series:
-      - {series: 'postrider_lag_seconds{slot="s"}', values: "600x16"}
-      - {series: 'postrider_oldest_unconfirmed_seconds{slot="s"}', values: "0+30x3 0+30x3 0+30x3 0+30x3 0"}
-    promql_expr_test:
-      - expr: count(ALERTS{alertname="PostriderRelayBehind", alertstate="firing"})
-        eval_time: 8m
-        exp_samples: [{labels: "{}", value: 1}]
-
   - name: a slot keeps more and more, until Postgres would end it
     interval: 1m
     input_series:

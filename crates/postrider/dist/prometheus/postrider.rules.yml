@@ -185,7 +185,7 @@ groups:
           max by (cluster, namespace, job, database, slot) (
             (
               max_over_time(postrider_lag_seconds[1m]) - max_over_time(postrider_oldest_unconfirmed_seconds[1m]) > 60
-                unless postrider_oldest_unconfirmed_seconds - postrider_oldest_unconfirmed_seconds offset 2m > 105
+                unless postrider_oldest_unconfirmed_seconds - postrider_oldest_unconfirmed_seconds offset 1m > 45
             ) * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         for: 3m
