@@ -36,6 +36,7 @@ pub(super) struct Until {
 }
 
 impl Until {
+    const END_OF_WAL: Lsn = Lsn(u64::MAX);
     /// The server compares the position only after it has read a record.
     pub(super) const FIRST_RECORD: Self = Self { end: Lsn(1), changes: 1 };
 
@@ -46,7 +47,7 @@ impl Until {
 
     /// After this many changes, or at the end of the WAL.
     pub(super) fn changes(changes: u32) -> Self {
-        Self { end: Lsn(u64::MAX), changes }
+        Self { end: Self::END_OF_WAL, changes }
     }
 }
 
@@ -137,8 +138,9 @@ pub(super) async fn peek(
             return peeked;
         }
         // Without a free slot, use the slot itself, but only if the standbys answer. The server would keep the slot during that
-        // wait even after its client has exited. It sends its first notice about the snapshot after the wait.
-        if limit.is_none() {
+        // wait even after its client has exited. It sends its first notice about the snapshot after the wait. A standby
+        // that is always some seconds behind reaches a fixed position, but would fail this test for the end of the WAL.
+        if limit.is_none() && until.end != Until::END_OF_WAL {
             let tried = decode(admin, target, &name, until, Some(BRIEF)).await;
             if (tried.snapshot, tried.end) == (Snapshot::Unknown, End::TimedOut) {
                 return peeked;

@@ -103,7 +103,7 @@ pub async fn prove_slot(
             && inspection.has_coverage
             && taken_over::is_taken_over(admin, target.slot()).await?,
     };
-    let (mut step, mut error) = (first_step(facts), None);
+    let (mut step, mut snapshot, mut error) = (first_step(facts), Snapshot::Unknown, None);
     loop {
         let (extent, limit) = match step {
             Step::PeekBriefly(extent) => (extent, Some(BRIEF)),
@@ -120,7 +120,11 @@ pub async fn prove_slot(
             Some(_) => peeking.await,
             None => with_warning(peeking, &describe_slow_check(target, inspection, delivered)).await,
         };
-        step = step_after(facts, Peeked { extent, snapshot: peeked.snapshot, end: peeked.end });
+        // A peek that could not begin does not remove the doubt that the previous one has raised.
+        if (peeked.snapshot, peeked.end) != (Snapshot::Unknown, End::Interrupted) {
+            snapshot = peeked.snapshot;
+        }
+        step = step_after(facts, Peeked { extent, snapshot, end: peeked.end });
         error = peeked.error;
     }
 }

@@ -190,10 +190,34 @@ mod extended {
         let receiver = Pid::from_raw(receiver.get(0));
         kill(receiver, Signal::SIGSTOP)?;
         cluster.write().await?;
+        let found = cluster.expect_finding("PR-035", "open transactions").await;
+        kill(receiver, Signal::SIGCONT)?;
+        found
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_check_does_not_wait_for_a_paused_standby_without_a_free_slot() -> Result<()> {
+        let cluster = Cluster::with_standby("paused_full", PostgresOptions::version(18)?).await?;
+        cluster.set(0, "synchronized_standby_slots", "node1")?;
+        let (name, open) = (cluster.env.name(), cluster.sql(0).await?);
+        let receiver = cluster.sql(1).await?.query_one("select pid from pg_stat_wal_receiver", &[]).await?;
+        let receiver = Pid::from_raw(receiver.get(0));
+        kill(receiver, Signal::SIGSTOP)?;
         let found = async {
-            cluster.expect_finding("PR-035", "open transactions").await?;
+            // A slot that was created during a transaction must be read up to its position, which the standby lacks.
+            let forget = "delete from postrider.acknowledgement; delete from postrider.relay";
+            cluster.execute(&format!("select pg_drop_replication_slot('{name}'); {forget}")).await?;
+            open.batch_execute("begin; select pg_current_xact_id()").await?;
+            let create =
+                format!("select pg_create_logical_replication_slot('{name}', 'pgoutput', failover => true)");
+            let commit = async {
+                cluster.wait_until(0, "select bool_or(not granted) from pg_locks").await?;
+                Ok(open.batch_execute("commit").await?)
+            };
+            tokio::try_join!(cluster.execute(&create), commit)?;
+            cluster.admin().expect(&["slot", "create"]).await?;
             cluster.execute(FILL_SLOTS).await?;
-            cluster.expect_finding("PR-035", "needs a free replication slot").await
+            expect_doctor_to_fail(&cluster, "does not answer").await
         };
         let found = found.await;
         kill(receiver, Signal::SIGCONT)?;
