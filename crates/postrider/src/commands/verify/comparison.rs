@@ -205,8 +205,10 @@ impl<'a> Comparison<'a> {
                 None => self.judge(row, Record::Absent(absent)),
             };
             if verdict == Verdict::Missing {
-                self.outcome.missing.add(page.table, row, expected, is_filtered[at]);
-                self.outcome.missing.add_aggregate(page.table, &event);
+                let aggregate = Some(&event).filter(|_| self.config.outbox.ordered);
+                let aggregate =
+                    aggregate.map(|it| (it.aggregate_type.as_deref(), it.aggregate_id.as_deref()));
+                self.outcome.missing.add(page.table, row, aggregate, expected, is_filtered[at]);
                 self.outcome.events.push((event, page.table, row.id.clone().unwrap_or_default()));
             }
             self.count(row, expected, verdict);

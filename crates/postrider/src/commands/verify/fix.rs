@@ -3,7 +3,7 @@
 //! They name the events by id, in the order in which one replay would send them. A period takes the place of a long list if it
 //! selects nothing else. Beyond [`IDS_MAX`], a period may also select handled events, but at most as many as are missing.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use postrider_postgres::internal::EventFilter;
@@ -12,7 +12,6 @@ use postrider_relay::internal::{Quotes, ShellCommand};
 use postrider_relay::rfc3339_us;
 
 use super::expected::Expected;
-use crate::commands::find::Event;
 
 /// Up to this many events are always named by their ids.
 const FEW: u64 = 50;
@@ -27,8 +26,8 @@ const TYPES_MAX: usize = 1000;
 #[derive(Default)]
 pub(super) struct MissingEvents {
     hasher: RandomState,
-    /// For each event, a hash of its table's number and its id.
-    hashes: Vec<u64>,
+    /// For each event, a hash of its table's number and its id, and a hash of its aggregate.
+    hashes: Vec<(u64, u64)>,
     /// The first [`IDS_MAX`] ids.
     ids: Vec<String>,
     /// The times of the first and the last event, in microseconds since the Unix epoch.
@@ -38,10 +37,6 @@ pub(super) struct MissingEvents {
     types: BTreeSet<String>,
     /// The types of the events that are neither missing nor handled. It is incomplete once it has [`TYPES_MAX`] elements.
     avoided_types: BTreeSet<String>,
-    /// For a hash of each aggregate, the table of its events.
-    aggregates: HashMap<u64, usize>,
-    /// An aggregate may have events in several tables, so their order must be kept across those tables.
-    spans_tables: bool,
     pub(super) needs: Needs,
 }
 
@@ -64,10 +59,26 @@ pub(super) struct Fix {
     pub(super) is_partial: bool,
 }
 
+/// A missing event that a command names by its id.
+struct Listed {
+    table: usize,
+    aggregate: u64,
+    id: String,
+}
+
 impl MissingEvents {
-    pub(super) fn add(&mut self, table: usize, row: &ScannedRow, expected: &Expected, is_filtered: bool) {
+    /// `aggregate` has the type and the id, unless the outbox is unordered.
+    pub(super) fn add(
+        &mut self,
+        table: usize,
+        row: &ScannedRow,
+        aggregate: Option<(Option<&str>, Option<&str>)>,
+        expected: &Expected,
+        is_filtered: bool,
+    ) {
         let id = row.id.as_deref().unwrap_or_default();
-        self.hashes.push(self.hasher.hash_one((table, id)));
+        let hash = self.hasher.hash_one((table, id));
+        self.hashes.push((hash, aggregate.map_or(hash, |aggregate| self.hasher.hash_one(aggregate))));
         if self.ids.len() < IDS_MAX {
             self.ids.push(id.to_owned());
         }
@@ -82,14 +93,6 @@ impl MissingEvents {
         self.needs.is_filtered |= is_filtered;
         self.needs.has_extra_route |= expected.has_extra_route;
         self.needs.has_sequence_number |= expected.has_sequence_number;
-    }
-
-    pub(super) fn add_aggregate(&mut self, table: usize, event: &Event) {
-        if !self.spans_tables && event.aggregate_id.is_some() {
-            let hash = self.hasher.hash_one((&event.aggregate_type, &event.aggregate_id));
-            self.spans_tables =
-                *self.aggregates.entry(hash).or_insert(table) != table || self.aggregates.len() > IDS_MAX;
-        }
     }
 
     /// Notes an event that is neither missing nor handled.
@@ -129,23 +132,24 @@ impl MissingEvents {
         let (mut events, mut seen) = (Vec::new(), HashSet::new());
         let keep = |table: usize, id: &str| {
             let hash = self.hasher.hash_one((table, id));
-            if events.len() < IDS_MAX && self.hashes.binary_search(&hash).is_ok() && seen.insert(hash) {
-                events.push((table, id.to_owned()));
+            if events.len() < IDS_MAX
+                && let Ok(at) = self.hashes.binary_search_by_key(&hash, |(hash, _)| *hash)
+                && seen.insert(hash)
+            {
+                events.push(Listed { table, aggregate: self.hashes[at].1, id: id.to_owned() });
             }
         };
         scan.in_sending_order((!is_partial).then_some(&listed), keep).await?;
         let names_tables = names_tables
             || is_partial && {
-                let ids = events.iter().map(|(_, id)| id.clone()).collect();
+                let ids = events.iter().map(|event| event.id.clone()).collect();
                 have_shared_ids(scan, &EventFilter { ids, ..EventFilter::default() }).await?
             };
-        if names_tables && !self.spans_tables {
-            events.sort_by_key(|(table, _)| *table); // Otherwise each change of the table would need another command.
-        }
-        let runs = events.chunk_by(|(one, _), (other, _)| !names_tables || one == other);
+        let events = if names_tables { group_by_table(events) } else { events };
+        let runs = events.chunk_by(|one, other| !names_tables || one.table == other.table);
         let commands = runs.flat_map(|run| {
-            let replay = if names_tables { for_table(replay, scan, run[0].0) } else { replay.clone() };
-            by_ids(&replay, run.iter().map(|(_, id)| id.as_str()))
+            let replay = if names_tables { for_table(replay, scan, run[0].table) } else { replay.clone() };
+            by_ids(&replay, run.iter().map(|event| event.id.as_str()))
         });
         Ok(Fix { commands: commands.collect(), names_tables, is_partial })
     }
@@ -167,6 +171,18 @@ impl MissingEvents {
             self.avoided_types.len() < TYPES_MAX && self.types.is_disjoint(&self.avoided_types);
         rows == self.len() || self.hashes.len() > IDS_MAX && others_are_handled && rows <= 2 * self.len()
     }
+}
+
+/// Each change of the table needs another command. This visits the tables in rounds, and puts each event into the first round
+/// that keeps the order of its aggregate.
+fn group_by_table(events: Vec<Listed>) -> Vec<Listed> {
+    let (mut latest, mut visits) = (HashMap::new(), BTreeMap::<_, Vec<_>>::new());
+    for event in events {
+        let (round, table) = latest.entry(event.aggregate).or_insert((0, event.table));
+        (*round, *table) = (*round + u32::from(event.table < *table), event.table);
+        visits.entry((*round, *table)).or_default().push(event);
+    }
+    visits.into_values().flatten().collect()
 }
 
 /// Whether `--id` would select one of these ids in several tables.
@@ -221,7 +237,7 @@ mod tests {
     fn missing(count: i64) -> MissingEvents {
         let mut missing = MissingEvents::default();
         for second in 1..=count {
-            missing.add(0, &row("placed", second), &Expected::default(), false);
+            missing.add(0, &row("placed", second), None, &Expected::default(), false);
         }
         missing
     }
@@ -239,6 +255,15 @@ mod tests {
         assert!(many.allows_period(200_002) && !many.allows_period(200_003));
         many.avoid(&row("placed", 7));
         assert!(many.allows_period(100_001) && !many.allows_period(100_002));
+    }
+
+    #[test]
+    fn the_table_changes_only_for_the_order_of_an_aggregate() {
+        // Each pair is a table and an aggregate. Only aggregate 9 is in both tables.
+        let events = [(0, 1), (1, 2), (0, 1), (1, 9), (0, 9), (1, 2), (0, 1)].into_iter().enumerate();
+        let events = events.map(|(at, (table, aggregate))| Listed { table, aggregate, id: at.to_string() });
+        let ids: String = group_by_table(events.collect()).into_iter().map(|event| event.id).collect();
+        assert_eq!(ids, "0261354");
     }
 
     #[test]
