@@ -152,6 +152,16 @@ it('Postgres.js rolls back a step that is aborted during a statement', async (t)
   assert.deepEqual(await written(), []);
 });
 
+it('Postgres.js commits all of a step that is not awaited and only runs statements', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  await handle((tx) => {
+    tx.transaction(async (inner) => {
+      for (const id of 'abcd') await insert(inner, id);
+    });
+  });
+  assert.deepEqual(await written(), [...'abcd']);
+});
+
 it('Postgres.js refuses a late statement at once if every step has ended', async (t) => {
   const { handle, written } = await open(t, 'Postgres.js');
   let late;

@@ -11,33 +11,44 @@ type Members = Record<PropertyKey, unknown>;
 type Executor = { execute(statement: string): Promise<unknown> };
 type Work = (client: object) => unknown;
 
+/** A handler's nested transactions of Postgres.js. */
+interface Steps {
+  open: Set<Promise<unknown>>;
+  /** Counts the statements that were sent and the steps that have ended. */
+  progress: number;
+}
+
 /** A lent client answers this property with whether its handler has returned. */
 export const RETURNED = Symbol('returned');
 
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   let returned = false;
-  const steps = new Set<Promise<unknown>>();
+  const steps: Steps = { open: new Set(), progress: 0 };
   const guard = (client: object) => guarded(client, () => returned, 'the handler has returned', steps);
   const members: Members = Object(transaction);
   try {
     if (isDrizzle(members)) await handler(withClient(members, guard) as T);
     else if (isPg(members)) await handler(guard(members) as T);
     else await handler(transaction);
-    if (steps.size) await letStepsReact(transaction as Executor);
+    if (steps.open.size) await letStepsFinish(transaction as Executor, steps);
   } catch (error) {
     // The handler may have failed before it could await a step. Refusing that step must not end the process.
-    for (const step of steps) step.catch(() => {});
+    for (const step of steps.open) step.catch(() => {});
     throw error;
   } finally {
     returned = true;
   }
 }
 
-/** A step that the handler has just aborted must roll back before the commit, even if its statement is still running. */
-async function letStepsReact(transaction: Executor): Promise<void> {
-  await transaction.execute('select 1').catch(() => {}); // An error also ends the library's next statement.
-  await setImmediate();
+/** Waits for the open steps until they wait for something other than the database. A commit would keep half of them. */
+async function letStepsFinish(transaction: Executor, steps: Steps): Promise<void> {
+  let before: number;
+  do {
+    before = steps.progress;
+    await transaction.execute('select 1').catch(() => {}); // An error also ends the library's next statement.
+    await setImmediate();
+  } while (steps.open.size && steps.progress > before);
 }
 
 /** The pg client of a transaction, if that shows it. pg-native does not count, because it has no socket. */
@@ -58,15 +69,12 @@ function isDrizzle(value: Members): boolean {
 /** The methods by which pg and Drizzle's drivers send a statement, or close the connection. */
 const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
-/**
- * A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. The
- * nested transactions of Postgres.js are in `steps` while they are open.
- */
+/** A view of `client` that refuses statements once `isReturned` holds. The error then states the `reason`. */
 export function guarded(
   client: object,
   isReturned: () => boolean,
   reason: string,
-  steps = new Set<Promise<unknown>>(),
+  steps: Steps = { open: new Set(), progress: 0 },
 ): object {
   return new Proxy(client, {
     get(target, name) {
@@ -76,11 +84,15 @@ export function guarded(
       return (...values: unknown[]) => {
         const callback = values.at(-1);
         if (!isReturned()) {
+          steps.progress++;
           if (name !== 'savepoint' || typeof callback !== 'function') return member.apply(target, values);
           const start = (work: Work) => member.call(target, ...values.slice(0, -1), work);
           const work: Work = (inner) => (callback as Work)(guarded(inner, isReturned, reason, steps));
-          const step = guardedSavepoint(start, work, isReturned).finally(() => steps.delete(step));
-          steps.add(step);
+          const step = guardedSavepoint(start, work, isReturned).finally(() => {
+            steps.open.delete(step);
+            steps.progress++;
+          });
+          steps.open.add(step);
           return step;
         }
         const error = new Error(
