@@ -186,6 +186,14 @@ class Bystanders(Quiet):
             readers["rows"]()
             fail()
 
+        def beside_a_table(rows: Iterator[None]) -> None:
+            table = [list(map(str, range(100))) for _ in range(100)]
+            job = SimpleNamespace(readers=[rows])
+            del rows
+            next(job.readers[0])
+            fail(table)
+
+        self.check_cleanup(beside_a_table)
         self.check_cleanup(in_closure)
         self.check_cleanup(in_variable)
         self.check_cleanup(in_attribute)

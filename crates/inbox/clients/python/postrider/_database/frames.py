@@ -31,9 +31,7 @@ _LIBRARIES = ("django.", "psycopg.", "sqlalchemy.")
 _DEPTH_TO_ITERATOR = 4
 #: How many are followed from there to a generator, as through `csv.DictReader`.
 _DEPTH_TO_GENERATOR = 5
-#: The most references that are followed from one object, so that a large list hides no other variable.
-_WIDTH = 100
-#: The most objects that are examined at each depth, so that the rollback is not delayed.
+#: With more objects at one depth, the search would delay the rollback, so all frames are cleared instead.
 _BREADTH = 10_000
 
 
@@ -48,7 +46,11 @@ def release_generators(error: BaseException) -> None:
     own = [it for it in frames if not str(it.f_globals.get("__name__")).startswith(_LIBRARIES)]
     if not any(map(_holds_generator, own)):
         return
-    unfinished = WeakSet(_generators_near(own))
+    try:
+        unfinished = WeakSet(_generators_near(own))
+    except OverflowError:
+        release_all(error)
+        return
     for frame in sorted(reversed(frames), key=lambda it: not _holds_generator(it)):
         if unfinished:
             _clear(frame)
@@ -78,7 +80,8 @@ def _is_unfinished(value: object) -> bool:
 def _generators_near(frames: Iterable[FrameType]) -> Iterator[object]:
     """The unfinished generators among the variables, and those behind an iterator such as `enumerate`."""
     nearby = _reached((it for frame in frames for it in _variables(frame)), _DEPTH_TO_ITERATOR)
-    iterators = (it for it in nearby if hasattr(type(it), "__next__"))
+    # hasattr() could run the application's metaclass.
+    iterators = (it for it in nearby if any("__next__" in vars(kind) for kind in type(it).__mro__))
     return filter(_is_unfinished, _reached(iterators, _DEPTH_TO_GENERATOR))
 
 
@@ -86,7 +89,9 @@ def _reached(values: Iterable[object], depth: int) -> Iterator[object]:
     level = list(values)
     yield from level
     for _ in range(depth):
-        level = list(islice((it for value in level for it in _held_by(value)[:_WIDTH]), _BREADTH))
+        level = list(islice((it for value in level for it in _held_by(value)), _BREADTH))
+        if len(level) == _BREADTH:
+            raise OverflowError
         yield from level
 
 
