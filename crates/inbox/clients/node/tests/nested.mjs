@@ -162,6 +162,15 @@ it('Postgres.js commits all of a step that is not awaited and only runs statemen
   assert.deepEqual(await written(), [...'abcd']);
 });
 
+it('Postgres.js does not wait for ever for a step that polls', { timeout: 120_000 }, async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const poll = async (tx) => {
+    for (;;) await tx.execute('select pg_sleep(0.05)');
+  };
+  await handle((tx) => Promise.race([tx.transaction(poll), insert(tx, 'kept')]));
+  assert.deepEqual(await written(), ['kept']);
+});
+
 it('Postgres.js refuses a late statement at once if every step has ended', async (t) => {
   const { handle, written } = await open(t, 'Postgres.js');
   let late;

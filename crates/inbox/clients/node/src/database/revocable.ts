@@ -18,6 +18,9 @@ interface Steps {
   progress: number;
 }
 
+/** The longest wait for open steps. The handler may have given up one that polls for ever. */
+const STEPS_LIMIT_MS = 1000;
+
 /** A lent client answers this property with whether its handler has returned. */
 export const RETURNED = Symbol('returned');
 
@@ -43,12 +46,13 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
 
 /** Waits for the open steps until they wait for something other than the database. A commit would keep half of them. */
 async function letStepsFinish(transaction: Executor, steps: Steps): Promise<void> {
+  const end = performance.now() + STEPS_LIMIT_MS;
   let before: number;
   do {
     before = steps.progress;
     await transaction.execute('select 1').catch(() => {}); // An error also ends the library's next statement.
     await setImmediate();
-  } while (steps.open.size && steps.progress > before);
+  } while (steps.open.size && steps.progress > before && performance.now() < end);
 }
 
 /** The pg client of a transaction, if that shows it. pg-native does not count, because it has no socket. */
