@@ -137,7 +137,8 @@ impl Replication {
         if error.is_decoding_failure() {
             // The server may fail only while it streams large transactions.
             self.memory.protocol.fall_back(Instant::now(), Vec::new());
-            self.memory.decoding_failure.on_error(format!("{error}; {UNDECODABLE_ADVICE}"));
+            let delivered = self.memory.delivered_lsn();
+            self.memory.decoding_failure.on_error(delivered, format!("{error}; {UNDECODABLE_ADVICE}"));
             if let Some(why) = self.memory.decoding_failure.repeated() {
                 self.state = State::Waiting(Instant::now() + DECODING_PAUSE);
                 return SourceEvent::Disconnected(NoSession::Outage(why));

@@ -25,9 +25,10 @@ impl DecodingFailure {
         }
     }
 
-    pub(super) fn on_error(&mut self, description: String) {
+    /// `delivered` counts if the session has failed before it has received any position.
+    pub(super) fn on_error(&mut self, delivered: Lsn, description: String) {
         self.repeated = self.failed_at.map(|_| description);
-        self.failed_at.get_or_insert(self.received);
+        self.failed_at.get_or_insert(self.received.max(delivered));
     }
 
     /// Describes the failure if it has occurred repeatedly, and the server has not got past it since.
@@ -42,10 +43,11 @@ mod tests {
 
     #[test]
     fn a_failure_is_repeated_until_the_server_gets_past_it() {
-        // A number is a position that the server sends, and `x` is an error.
+        // A number is a position that the server sends, and `x` is an error. The delivered position is 1.
         for (steps, is_repeated) in [
             ("1 5 x", false),
             ("x x", true),
+            ("x x 1", true),
             ("1 5 x 1 5 x", true),
             ("1 5 x 1 3 x 1 5", true),
             ("1 5 x 1 5 x 1 6", false),
@@ -59,7 +61,7 @@ mod tests {
                     Ok(lsn) => {
                         failure.on_frame(&Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false });
                     }
-                    Err(_) => failure.on_error("an internal error".to_owned()),
+                    Err(_) => failure.on_error(Lsn(1), "an internal error".to_owned()),
                 }
             }
             assert_eq!(failure.repeated().is_some(), is_repeated, "{steps}");
