@@ -17,7 +17,7 @@ use xtask::workspace;
 use crate::cargo_tool;
 
 /// The Git revision of the latest release.
-pub(crate) const RELEASE: &str = "1408b248";
+pub(crate) const RELEASE: &str = "e33b6a96";
 /// Each version of the tool reads the rustdoc output of only a few Rust versions.
 const TOOL_VERSION: &str = "0.51.0";
 

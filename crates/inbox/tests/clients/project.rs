@@ -28,6 +28,7 @@ pub(crate) enum Release {
     V0_9,
     V0_10,
     V0_11,
+    V0_12,
 }
 
 impl Release {
@@ -41,6 +42,7 @@ impl Release {
             Self::V0_9 => "60a74052",
             Self::V0_10 => "94d75a5f",
             Self::V0_11 => "1408b248",
+            Self::V0_12 => "e33b6a96",
         }
     }
 }
@@ -159,7 +161,7 @@ impl Project {
 
     /// The same project with the library, example and driver of a release, which come from the Git history.
     pub(crate) async fn of_release(language: Language, release: Release) -> Result<Self> {
-        static CHECKOUTS: [OnceCell<PathBuf>; 8] = [const { OnceCell::const_new() }; 8];
+        static CHECKOUTS: [OnceCell<PathBuf>; 9] = [const { OnceCell::const_new() }; 9];
         let commit = release.commit();
         let unpack = async || {
             let folder = Self::empty(None, commit).await?;

@@ -25,12 +25,12 @@ async fn other_libraries_work() -> Result<()> {
 
 #[tokio::test]
 async fn the_python_library_works_beside_its_successor() -> Result<()> {
-    check_beside_successors(&[Loop::Python], Release::V0_11).await
+    check_beside_successors(&[Loop::Python], Release::V0_12).await
 }
 
 #[tokio::test]
 async fn other_libraries_work_beside_their_successors() -> Result<()> {
-    check_beside_successors(&[Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java], Release::V0_11).await
+    check_beside_successors(&[Loop::Asyncio, Loop::TypeScript, Loop::Go, Loop::Java], Release::V0_12).await
 }
 
 #[tokio::test]
@@ -41,7 +41,8 @@ async fn other_releases_work_beside_todays_libraries() -> Result<()> {
     check_beside_successors(&loops, Release::V0_7).await?;
     check_beside_successors(&loops, Release::V0_8).await?;
     check_beside_successors(&loops, Release::V0_9).await?;
-    check_beside_successors(&loops, Release::V0_10).await
+    check_beside_successors(&loops, Release::V0_10).await?;
+    check_beside_successors(&loops, Release::V0_11).await
 }
 
 fn subjects(loops: &[Loop], release: Release) -> Vec<Subject> {
