@@ -1,12 +1,11 @@
-//! Splits the broker's byte stream into frames (AMQP 0-9-1, section 4.2.3) and replaces invalid UTF-8 in
-//! them.
+//! Splits the broker's byte stream into frames (AMQP 0-9-1, section 4.2.3) and rewrites what lapin cannot read in them.
 //!
 //! Unrecognised frames pass through unchanged, and a rewritten frame never exceeds the negotiated size.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
-use crate::properties::{Cursor, InvalidString, annotate, short_strings};
+use crate::properties::{Cursor, InvalidString, annotate, annotation, inspect};
 use crate::version::{self, VersionSlot};
 
 const METHOD: u8 = 1;
@@ -15,6 +14,8 @@ const HEADER: u8 = 2;
 const HEAD: usize = 7;
 /// The size of the end marker.
 const END: usize = 1;
+/// The type tag of a byte array. Its length prefix is the same as that of a table or an array.
+const BYTE_ARRAY: u8 = b'x';
 /// The frame size limit before negotiation.
 const FRAME_MIN: usize = 4096;
 
@@ -74,7 +75,7 @@ impl FrameFilter {
         }
     }
 
-    /// Replaces invalid UTF-8 in the buffered frame, which is complete.
+    /// Replaces invalid UTF-8 in the buffered frame, which is complete, and turns its deep headers into byte arrays.
     fn sanitize_frame(&mut self) {
         let channel = u16::from_be_bytes([self.partial[1], self.partial[2]]);
         let payload = HEAD..self.partial.len() - END;
@@ -104,13 +105,15 @@ impl FrameFilter {
             return;
         }
         let mut invalid = self.routes.remove(&channel).unwrap_or_default();
-        let Some(short_strings) = short_strings(&self.partial[payload.clone()]) else { return };
-        invalid.splice(0..0, replace_invalid(&mut self.partial[payload.clone()], short_strings));
-        if invalid.is_empty() {
-            return;
+        let payload = &mut self.partial[payload];
+        let Some(found) = inspect(payload) else { return };
+        invalid.splice(0..0, replace_invalid(payload, found.short_strings));
+        for name in &found.deep_headers {
+            payload[name.end] = BYTE_ARRAY;
         }
-        let size_max = self.frame_max - HEAD - END;
-        if let Some(annotated) = annotate(&self.partial[payload], &invalid, size_max) {
+        let deep_headers: Vec<_> = found.deep_headers.into_iter().map(|name| &payload[name]).collect();
+        let Some(text) = annotation(&invalid, &deep_headers) else { return };
+        if let Some(annotated) = annotate(payload, text, self.frame_max - HEAD - END) {
             self.partial.truncate(3);
             let length = u32::try_from(annotated.len()).unwrap_or(u32::MAX);
             self.partial.extend_from_slice(&length.to_be_bytes());
@@ -292,6 +295,53 @@ mod tests {
         let text = "message_id 452dff; left out for want of room: its headers";
         let expected = header(HEADERS | MESSAGE_ID, &[long(&annotation(text)), short(b"E-?")].concat());
         assert!(out == expected, "{} bytes", out.len());
+    }
+
+    /// A table (`F`) or an array (`A`) of `levels` levels, without its own type tag.
+    fn nested(tag: u8, levels: usize) -> Vec<u8> {
+        let name = if tag == b'F' { short(b"a") } else { Vec::new() };
+        (1..levels).fold(long(b""), |inner, _| long(&[&name[..], &[tag], &inner].concat()))
+    }
+
+    fn with_deep_header(tag: u8, value: &[u8], last: &[u8]) -> Vec<u8> {
+        let table = [&entry(b"before", b"1"), &short(b"deep"), &[tag][..], value, last].concat();
+        header(HEADERS | MESSAGE_ID, &[long(&table), short(b"E-1")].concat())
+    }
+
+    const TOO_DEEP: &str = r#"too deep: the header "deep" has more than 100 levels"#;
+
+    #[test]
+    fn a_header_of_more_than_100_levels_becomes_a_byte_array() {
+        let after = entry(b"after", b"2");
+        for tag in [b'F', b'A'] {
+            let at_limit = [with_deep_header(tag, &nested(tag, 100), &after)];
+            check(&at_limit, &at_limit);
+            for levels in [101, 1000] {
+                let (value, annotated) =
+                    (nested(tag, levels), [after.clone(), annotation(TOO_DEEP)].concat());
+                check(
+                    &[with_deep_header(tag, &value, &after)],
+                    &[with_deep_header(b'x', &value, &annotated)],
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_text_is_replaced_beside_a_deep_header_but_not_inside_it() {
+        let value = long(&[short(b"\xfe"), vec![b'A'], nested(b'A', 100)].concat());
+        let annotated = [entry(b"n?", b""), annotation(&format!("header 6eff; {TOO_DEEP}"))].concat();
+        check(
+            &[with_deep_header(b'F', &value, &entry(b"n\xff", b""))],
+            &[with_deep_header(b'x', &value, &annotated)],
+        );
+    }
+
+    #[test]
+    fn a_deep_header_that_fills_the_frame_is_left_out() {
+        let out = passed(4096, &[with_deep_header(b'A', &nested(b'A', 805), b"")], 1000);
+        let text = format!("{TOO_DEEP}; left out for want of room: its headers");
+        assert_eq!(out, header(HEADERS | MESSAGE_ID, &[long(&annotation(&text)), short(b"E-1")].concat()));
     }
 
     proptest! {

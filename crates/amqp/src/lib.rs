@@ -3,7 +3,10 @@
 //! AMQP 0-9-1 requires UTF-8 in short strings (section 4.2.5.3), but RabbitMQ forwards whatever a publisher
 //! sent. lapin drops the connection on such a message, and the broker redelivers it to the next connection.
 //! This crate filters the incoming stream: it replaces each invalid byte with `?` and records the original
-//! bytes in the [`NOT_UTF8`] header. Valid messages are unchanged.
+//! bytes in the [`NOT_UTF8`] header.
+//!
+//! A header that is nested more than 100 levels deep could overflow the stack of lapin's parser. The filter passes it on as a
+//! byte array with the encoded value, and names it in the same header. Other messages are unchanged.
 
 mod copy;
 mod frame;
@@ -25,6 +28,8 @@ use postrider_credentials::internal::Keepalive;
 
 pub use copy::copy_properties;
 pub use properties::NOT_UTF8;
+#[doc(hidden)]
+pub use properties::{DEPTH_MAX, describe_alteration};
 use runtime::FilterReactor;
 use stream::Utf8Stream;
 #[doc(hidden)]

@@ -1,10 +1,9 @@
-//! Finds the short strings in a content header (AMQP 0-9-1, section 4.2.6.1) and adds the [`NOT_UTF8`]
-//! header.
+//! Finds what lapin cannot read in a content header (AMQP 0-9-1, section 4.2.6.1), and adds the [`NOT_UTF8`] header.
 
 use std::ops::Range;
 
 /// The header added to a message that contained invalid UTF-8. It lists each affected field with its original
-/// bytes in hexadecimal: `message_id 452dff, routing_key ff`.
+/// bytes in hexadecimal: `message_id 452dff, routing_key ff`. It also names each header that was nested too deeply.
 pub const NOT_UTF8: &str = "postrider_not_utf8";
 
 /// The offset of the property flags, which follow the class, weight and body size.
@@ -30,8 +29,22 @@ const PROPERTIES: [(&str, u8); 14] = [
     ("cluster_id", b's'),
 ];
 
-/// The nesting limit for tables and arrays, which prevents a stack overflow.
-const DEPTH: u8 = 100;
+/// How many levels of tables and arrays a header may have. lapin's parser is recursive, and overflows its stack at about 800.
+#[doc(hidden)]
+pub const DEPTH_MAX: u8 = 100;
+
+/// Begins the part of the [`NOT_UTF8`] header that names the headers with more than [`DEPTH_MAX`] levels.
+const TOO_DEEP: &str = "too deep: ";
+
+/// Turns the value of the [`NOT_UTF8`] header into the text of an error.
+#[doc(hidden)]
+pub fn describe_alteration(annotation: &str) -> String {
+    if annotation.starts_with(TOO_DEEP) {
+        annotation.to_owned()
+    } else {
+        format!("not UTF-8, in hexadecimal digits: {annotation}")
+    }
+}
 
 /// A field that is not valid UTF-8, with its original bytes.
 pub(crate) struct InvalidString {
@@ -39,9 +52,18 @@ pub(crate) struct InvalidString {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Returns the name and location of every short string, or `None` if the payload is malformed.
-pub(crate) fn short_strings(payload: &[u8]) -> Option<Vec<(&'static str, Range<usize>)>> {
-    let mut found = Vec::new();
+/// The places in a content header that may have to be rewritten.
+#[derive(Default)]
+pub(crate) struct Inspection {
+    /// The name and location of every short string, except for those inside a deep header.
+    pub(crate) short_strings: Vec<(&'static str, Range<usize>)>,
+    /// The location of the name of each header with more than [`DEPTH_MAX`] levels. Its type tag follows the name.
+    pub(crate) deep_headers: Vec<Range<usize>>,
+}
+
+/// Returns `None` if the payload is malformed.
+pub(crate) fn inspect(payload: &[u8]) -> Option<Inspection> {
+    let mut found = Inspection::default();
     let mut cursor = Cursor::new(payload);
     cursor.skip(FLAGS)?;
     let flags = cursor.u16()?;
@@ -50,20 +72,28 @@ pub(crate) fn short_strings(payload: &[u8]) -> Option<Vec<(&'static str, Range<u
             continue;
         }
         match kind {
-            b's' => found.push((name, cursor.short()?)),
-            b't' => cursor.table(DEPTH, &mut |text| found.push((name, text)))?,
+            b's' => found.short_strings.push((name, cursor.short()?)),
+            b't' => cursor.headers(name, &mut found)?,
             size => cursor.skip(size.into())?,
         }
     }
     (cursor.at == payload.len()).then_some(found)
 }
 
-/// Returns the payload with the [`NOT_UTF8`] header added. If the result would exceed `size_max` bytes, that
-/// header replaces the message's other headers.
-pub(crate) fn annotate(payload: &[u8], invalid: &[InvalidString], size_max: usize) -> Option<Vec<u8>> {
+/// Returns the value of the [`NOT_UTF8`] header, or `None` if the message is unchanged. It contains only ASCII.
+pub(crate) fn annotation(invalid: &[InvalidString], deep_headers: &[&[u8]]) -> Option<String> {
     let fields: Vec<_> =
         invalid.iter().map(|field| format!("{} {}", field.name, hex::encode(&field.bytes))).collect();
-    let mut text = fields.join(", ");
+    let deep = deep_headers.iter().map(|name| {
+        format!("{TOO_DEEP}the header \"{}\" has more than {DEPTH_MAX} levels", name.escape_ascii())
+    });
+    let parts: Vec<_> = (!fields.is_empty()).then(|| fields.join(", ")).into_iter().chain(deep).collect();
+    (!parts.is_empty()).then(|| parts.join("; "))
+}
+
+/// Returns the payload with `text` added as the [`NOT_UTF8`] header. If the result would exceed `size_max` bytes, that
+/// header replaces the message's other headers.
+pub(crate) fn annotate(payload: &[u8], mut text: String, size_max: usize) -> Option<Vec<u8>> {
     let table = table(payload)?;
     let own = payload.get(table.start + 4..table.end).unwrap_or_default();
     let before = &payload[..table.start];
@@ -153,6 +183,26 @@ impl<'a> Cursor<'a> {
     fn long(&mut self) -> Option<Range<usize>> {
         let size = usize::try_from(self.u32()?).ok()?;
         self.take(size)
+    }
+
+    /// Reads the table of headers, and lists their names as short strings of `property`.
+    fn headers(&mut self, property: &'static str, found: &mut Inspection) -> Option<()> {
+        let end = self.end()?;
+        while self.at < end {
+            let name = self.short()?;
+            let strings = &mut found.short_strings;
+            strings.push((property, name.clone()));
+            let known = strings.len();
+            if self.value(DEPTH_MAX, &mut |text| strings.push((property, text))).is_none() {
+                // The broker forwards only well-formed tables, so this value is too deep. Its length says where it ends.
+                strings.truncate(known);
+                self.at = name.end;
+                let [b'A' | b'F'] = self.bytes()? else { return None };
+                self.long()?;
+                found.deep_headers.push(name);
+            }
+        }
+        (self.at == end).then_some(())
     }
 
     /// Calls `found` for every field name in a table, including nested tables.

@@ -117,8 +117,8 @@ impl Event {
             })
     }
 
-    /// Lists the properties that were not valid UTF-8. They were altered on receipt, so the message must not
-    /// be handled.
+    /// Lists the properties that were not valid UTF-8 or were nested too deeply. They were altered on receipt, so the
+    /// message must not be handled.
     pub(super) fn not_utf8(&self) -> Option<String> {
         match self.properties.headers().as_ref()?.inner().get(NOT_UTF8)? {
             AMQPValue::LongString(which) => Some(String::from_utf8_lossy(which.as_bytes()).into_owned()),

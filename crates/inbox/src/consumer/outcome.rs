@@ -22,7 +22,7 @@ pub enum Outcome {
     Mismatch,
     /// The message was parked because its predecessors did not arrive.
     Early,
-    /// The message was parked because a property is not UTF-8.
+    /// The message was parked because a property is not UTF-8 or a header is nested too deeply.
     BadProperty,
     /// With `retry_for`: the message was stored without having failed, or waits behind another of its aggregate.
     Deferred,

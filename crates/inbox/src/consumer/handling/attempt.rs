@@ -112,7 +112,7 @@ impl Attempts {
     /// Finds what keeps a message from being claimed at all.
     fn defect(&self, job: &Job) -> Option<StepResult> {
         if let Some(which) = job.event.not_utf8() {
-            Some(StepResult::BadProperty(format!("not UTF-8, in hexadecimal digits: {which}")))
+            Some(StepResult::BadProperty(postrider_amqp::describe_alteration(&which)))
         } else if self.settings.check_sequence && job.event.has_invalid_sequence() {
             Some(StepResult::Invalid("its aggregate_seq is not a whole number of 64 bits".to_owned()))
         } else {

@@ -16,7 +16,7 @@ pub(crate) struct Rejection {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// A property is not valid UTF-8, so the handler was never called.
+    /// A property is not valid UTF-8 or a header is nested too deeply, so the handler was never called.
     BadProperty,
     Mismatch,
     Poison,

@@ -19,7 +19,7 @@ pub(crate) enum StepResult {
     Mismatch,
     /// The id, the sequence number or the stored form is unusable.
     Invalid(String),
-    /// A property is not valid UTF-8.
+    /// A property is not valid UTF-8, or a header is nested too deeply.
     BadProperty(String),
     /// The aggregate has deferred messages.
     Behind,

@@ -30,10 +30,9 @@ pub(super) async fn send(
         let why = "its headers do not name its original queue: give --to-queue".to_owned();
         return Ok(Outcome::Parked { why });
     };
-    if let Some(fields) = message.not_utf8() {
+    if let Some(alteration) = message.alteration() {
         let why = format!(
-            "it contains text that is not UTF-8 and cannot be republished unchanged ({fields}, in \
-             hexadecimal digits): send it with another client, or discard it"
+            "it cannot be republished unchanged ({alteration}): send it with another client, or discard it"
         );
         return Ok(Outcome::Parked { why });
     }

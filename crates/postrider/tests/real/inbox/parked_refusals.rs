@@ -224,17 +224,46 @@ with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
     channel.basic_publish('', sys.argv[2], b'body', properties, mandatory=True)
 ";
 
+/// Parks a message with a header of 1,000 levels.
+const PARK_DEEP: &str = "
+import functools, sys, pika
+sys.setrecursionlimit(20000)
+with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
+    channel = connection.channel()
+    channel.confirm_delivery()
+    deep = functools.reduce(lambda inner, _: [inner], range(1000), 1)
+    headers = {'deep': deep, 'inbox_parked_reason': 'poison', 'inbox_parked_queue': sys.argv[3]}
+    channel.basic_publish('', sys.argv[2], b'body', pika.BasicProperties(message_id='E-1', headers=headers), mandatory=True)
+";
+
 mod extended {
     use super::*;
+
+    fn park_with_pika(consumer: &ParkingConsumer, script: &str) -> Result<()> {
+        let mut park = Command::new(languages::python()?);
+        park.args(["-c", script, consumer.parking.url(), consumer.parking.name(), consumer.queue.name()]);
+        let done = park.output().context("start Python")?;
+        ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn message_with_a_deep_header_is_listed_and_stays_parked() -> Result<()> {
+        let consumer = ParkingConsumer::new("parked deep", QueueKind::Quorum).await?;
+        park_with_pika(&consumer, PARK_DEEP)?;
+        ensure!(consumer.listed().await? == ["E-1"]);
+        let refused = consumer.call("retry --all", 1).await?;
+        ensure!(refused.stderr.contains(r#"the header "deep" has more than 100 levels"#), "{refused}");
+        consumer.call("discard --id E-1 --yes", 0).await?;
+        ensure!(consumer.listed().await?.is_empty());
+        consumer.shut_down().await
+    }
 
     #[tokio::test]
     async fn non_utf8_message_is_listed_and_stays_parked() -> Result<()> {
         let consumer = ParkingConsumer::new("parked bytes", QueueKind::Classic).await?;
         consumer.handler.fixed.store(true, SeqCst);
-        let mut park = Command::new(languages::python()?);
-        park.args(["-c", PARK, consumer.parking.url(), consumer.parking.name(), consumer.queue.name()]);
-        let done = park.output().context("start Python")?;
-        ensure!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+        park_with_pika(&consumer, PARK)?;
         publish(consumer.parking.url(), "", consumer.parking.name(), vec![parked(&consumer, "E-2")]).await?;
         ensure!(consumer.listed().await? == ["E-?", "E-2"]);
         let shown: Json = serde_json::from_str(&consumer.call("show --id E-? --json", 0).await?.stdout)?;

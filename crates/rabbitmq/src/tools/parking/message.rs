@@ -104,10 +104,16 @@ impl ParkedMessage {
         self.header(REASON).is_some()
     }
 
-    /// Lists the properties that are not valid UTF-8, with their bytes in hexadecimal. Such a message cannot
-    /// be shown or resent unchanged.
+    /// Lists the properties that are not valid UTF-8, with their bytes in hexadecimal, and the headers that are
+    /// nested too deeply. Such a message cannot be shown or resent unchanged.
     pub fn not_utf8(&self) -> Option<String> {
         self.text(NOT_UTF8)
+    }
+
+    /// Like [`not_utf8`](Self::not_utf8), but as the text of an error.
+    #[doc(hidden)]
+    pub fn alteration(&self) -> Option<String> {
+        self.not_utf8().as_deref().map(postrider_amqp::describe_alteration)
     }
 
     /// Why the message was parked: `bad_property`, `mismatch`, `poison`, `exhausted` or `early`. For a
