@@ -4,6 +4,7 @@ mod bad_handlers;
 mod baseline;
 mod batches;
 mod crashes;
+mod deep_headers;
 mod deferred;
 mod delivery;
 mod emitting;

@@ -3,18 +3,26 @@
 //! The libraries of all languages share this format, and it is stored data, so it must stay readable. Absent
 //! properties are left out, and unknown keys are ignored. A header is `[name, [tag, value]]`. Text that is not valid
 //! UTF-8 is written as `{"base64": …}`.
+//!
+//! Each level of a table takes three levels of JSON, and `serde_json` refuses more than 128 of those. The JSON is therefore read
+//! one level at a time, as [`RawValue`]s.
 
+use std::collections::HashMap;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable, ShortString};
-use serde_json::{Map, Value, json};
+use postrider_amqp::DEPTH_MAX;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use crate::consumer::errors::BoxError;
 use crate::consumer::event::Event;
 
+type Pair<'a> = (&'a RawValue, &'a RawValue);
 type Getter = fn(&BasicProperties) -> &Option<ShortString>;
 type Setter = fn(BasicProperties, ShortString) -> BasicProperties;
 
@@ -85,8 +93,8 @@ fn encode_value(value: &AMQPValue) -> Value {
 /// Returns the event with an empty body. A property or header name that is not UTF-8 is an error, because a handler
 /// would not have been called for its delivery either.
 pub(super) fn decode(stored: &[u8]) -> Result<Event, BoxError> {
-    let stored: Map<String, Value> = serde_json::from_slice(stored)?;
-    let get = |name: &str| stored.get(name).filter(|value| !value.is_null());
+    let stored: HashMap<String, Option<&RawValue>> = serde_json::from_slice(stored)?;
+    let get = |name: &str| stored.get(name).copied().flatten();
     let mut properties = BasicProperties::default();
     for (name, _, set) in TEXTS {
         if let Some(text) = get(name) {
@@ -103,28 +111,35 @@ pub(super) fn decode(stored: &[u8]) -> Result<Event, BoxError> {
         properties = properties.with_timestamp(timestamp(seconds)?);
     }
     if let Some(headers) = get("headers") {
-        properties = properties.with_headers(decode_table(headers)?);
+        properties = properties.with_headers(decode_table(headers, DEPTH_MAX)?);
     }
-    let exchange = get("exchange").map(short_string).transpose()?.unwrap_or_default();
-    let routing_key = get("routing_key").map(short_string).transpose()?.unwrap_or_default();
-    let redelivered = get("redelivered").map(boolean).transpose()?.unwrap_or_default();
-    Ok(Event::new(exchange.as_str(), routing_key.as_str(), redelivered, properties, Vec::new()))
+    // A route that was restored from the headers can be longer than a short string.
+    let exchange = get("exchange").map(utf8).transpose()?.unwrap_or_default();
+    let routing_key = get("routing_key").map(utf8).transpose()?.unwrap_or_default();
+    let redelivered = get("redelivered").map(parse).transpose()?.unwrap_or_default();
+    Ok(Event::new(&exchange, &routing_key, redelivered, properties, Vec::new()))
 }
 
-fn decode_table(entries: &Value) -> Result<FieldTable, BoxError> {
+/// Reads a table whose values may have up to `levels` levels.
+fn decode_table(entries: &RawValue, levels: u8) -> Result<FieldTable, BoxError> {
     let mut table = FieldTable::default();
-    for entry in list(entries)? {
-        let (name, value) = pair(entry)?;
-        table.insert(short_string(name)?, decode_value(value)?);
+    for (name, value) in parse::<Vec<Pair<'_>>>(entries)? {
+        table.insert(short_string(name)?, decode_value(value, levels)?);
     }
     Ok(table)
 }
 
-fn decode_value(tagged: &Value) -> Result<AMQPValue, BoxError> {
-    let (tag, value) = pair(tagged)?;
-    Ok(match string(tag)? {
+fn decode_array(items: &RawValue, levels: u8) -> Result<Vec<AMQPValue>, BoxError> {
+    parse::<Vec<&RawValue>>(items)?.into_iter().map(|item| decode_value(item, levels)).collect()
+}
+
+fn decode_value(tagged: &RawValue, levels: u8) -> Result<AMQPValue, BoxError> {
+    let (tag, value): Pair<'_> = parse(tagged)?;
+    let inner_levels =
+        || levels.checked_sub(1).ok_or_else(|| format!("a header has more than {DEPTH_MAX} levels"));
+    Ok(match parse::<String>(tag)?.as_str() {
         "null" => AMQPValue::Void,
-        "bool" => AMQPValue::Boolean(boolean(value)?),
+        "bool" => AMQPValue::Boolean(parse(value)?),
         "int8" => AMQPValue::ShortShortInt(number(value)?),
         "uint8" => AMQPValue::ShortShortUInt(number(value)?),
         "int16" => AMQPValue::ShortInt(number(value)?),
@@ -136,62 +151,51 @@ fn decode_value(tagged: &Value) -> Result<AMQPValue, BoxError> {
         "float32" => AMQPValue::Float(number(value)?),
         "float64" => AMQPValue::Double(number(value)?),
         "decimal" => {
-            let (scale, unscaled) = pair(value)?;
+            let (scale, unscaled): Pair<'_> = parse(value)?;
             // Some clients read these 32 bits as a signed number.
             let value = number(unscaled).or_else(|_| number(unscaled).map(i32::cast_unsigned))?;
             AMQPValue::DecimalValue(DecimalValue { scale: number(scale)?, value })
         }
         "text" => AMQPValue::LongString(text(value)?.into()),
-        "bytes" => AMQPValue::ByteArray(BASE64.decode(string(value)?)?.into()),
-        "array" => AMQPValue::FieldArray(
-            list(value)?.iter().map(decode_value).collect::<Result<Vec<_>, _>>()?.into(),
-        ),
-        "table" => AMQPValue::FieldTable(decode_table(value)?),
+        "bytes" => AMQPValue::ByteArray(base64(value)?.into()),
+        "array" => AMQPValue::FieldArray(decode_array(value, inner_levels()?)?.into()),
+        "table" => AMQPValue::FieldTable(decode_table(value, inner_levels()?)?),
         other => return Err(format!("the header type {other:?} is unknown").into()),
     })
 }
 
-fn list(value: &Value) -> Result<&[Value], BoxError> {
-    Ok(value.as_array().ok_or("a list is expected")?)
+fn parse<'a, T: Deserialize<'a>>(value: &'a RawValue) -> Result<T, BoxError> {
+    Ok(serde_json::from_str(value.get())?)
 }
 
-fn pair(value: &Value) -> Result<(&Value, &Value), BoxError> {
-    match list(value)? {
-        [first, second] => Ok((first, second)),
-        _ => Err("a list of two values is expected".into()),
+fn base64(value: &RawValue) -> Result<Vec<u8>, BoxError> {
+    Ok(BASE64.decode(parse::<String>(value)?)?)
+}
+
+fn text(value: &RawValue) -> Result<Vec<u8>, BoxError> {
+    if value.get().starts_with('{') {
+        base64(parse::<HashMap<String, &RawValue>>(value)?.get("base64").ok_or("a string is expected")?)
+    } else {
+        Ok(parse::<String>(value)?.into())
     }
 }
 
-fn boolean(value: &Value) -> Result<bool, BoxError> {
-    Ok(value.as_bool().ok_or("true or false is expected")?)
+fn utf8(value: &RawValue) -> Result<String, BoxError> {
+    Ok(String::from_utf8(text(value)?)?)
 }
 
-fn string(value: &Value) -> Result<&str, BoxError> {
-    Ok(value.as_str().ok_or("a string is expected")?)
-}
-
-fn text(value: &Value) -> Result<Vec<u8>, BoxError> {
-    match value.get("base64") {
-        Some(encoded) => Ok(BASE64.decode(string(encoded)?)?),
-        None => Ok(string(value)?.into()),
-    }
-}
-
-fn short_string(value: &Value) -> Result<ShortString, BoxError> {
-    Ok(ShortString::try_new(String::from_utf8(text(value)?)?)?)
+fn short_string(value: &RawValue) -> Result<ShortString, BoxError> {
+    Ok(ShortString::try_new(utf8(value)?)?)
 }
 
 /// Reads a JSON number, or a number in a string.
-fn number<T: FromStr<Err: Into<BoxError>>>(value: &Value) -> Result<T, BoxError> {
-    match value {
-        Value::Number(number) => number.to_string().parse(),
-        other => string(other)?.parse(),
-    }
-    .map_err(Into::into)
+fn number<T: FromStr<Err: Into<BoxError>>>(value: &RawValue) -> Result<T, BoxError> {
+    let digits = if value.get().starts_with('"') { parse(value)? } else { value.get().to_owned() };
+    digits.parse().map_err(Into::into)
 }
 
 /// Some clients read a timestamp as a signed number.
-fn timestamp(value: &Value) -> Result<u64, BoxError> {
+fn timestamp(value: &RawValue) -> Result<u64, BoxError> {
     number(value).or_else(|_| number(value).map(i64::cast_unsigned))
 }
 
@@ -233,7 +237,44 @@ mod tests {
     #[test]
     fn a_negative_decimal_keeps_its_bits() -> Result<(), BoxError> {
         let expected = AMQPValue::DecimalValue(DecimalValue { scale: 1, value: u32::MAX });
-        assert_eq!(decode_value(&json!(["decimal", [1, "-1"]]))?, expected);
+        assert_eq!(decode_value(serde_json::from_str(r#"["decimal", [1, "-1"]]"#)?, 0)?, expected);
+        Ok(())
+    }
+
+    fn with_headers(headers: impl IntoIterator<Item = (&'static str, AMQPValue)>) -> Event {
+        let headers = headers.into_iter().map(|(name, value)| (name.into(), value));
+        let table = headers.collect::<std::collections::BTreeMap<_, _>>().into();
+        Event::new("", "q", false, BasicProperties::default().with_headers(table), Vec::new())
+    }
+
+    #[test]
+    fn the_deepest_header_that_is_delivered_is_read_back() -> Result<(), BoxError> {
+        let wrappers: [fn(AMQPValue) -> AMQPValue; 2] = [
+            |inner| AMQPValue::FieldArray(vec![inner].into()),
+            |inner| AMQPValue::FieldTable(std::collections::BTreeMap::from([("a".into(), inner)]).into()),
+        ];
+        for wrap in wrappers {
+            let deepest = (0..DEPTH_MAX).fold(AMQPValue::Void, |inner, _| wrap(inner));
+            let event = with_headers([("deep", deepest.clone())]);
+            assert_eq!(decode(&encode(&event))?, event);
+            assert!(decode(&encode(&with_headers([("deep", wrap(deepest))]))).is_err());
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_deeper_header_from_another_library_is_an_error() {
+        let header = format!("{}{}", r#"["array", ["#.repeat(20_000), "]]".repeat(20_000));
+        let error = decode(format!(r#"{{"headers": [["deep", {header}]]}}"#).as_bytes()).unwrap_err();
+        assert_eq!(error.to_string(), "a header has more than 100 levels");
+    }
+
+    #[test]
+    fn a_restored_route_of_any_length_is_read_back() -> Result<(), BoxError> {
+        let long = AMQPValue::LongString("x".repeat(300).into());
+        let event = with_headers([("postrider_exchange", long.clone()), ("postrider_routing_key", long)]);
+        assert_eq!((event.exchange.len(), event.routing_key.len()), (300, 300));
+        assert_eq!(decode(&encode(&event))?, event);
         Ok(())
     }
 
