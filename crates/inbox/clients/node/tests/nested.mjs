@@ -7,19 +7,26 @@ import { describe, it } from 'node:test';
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
-import { Processor, withDrizzle } from 'postrider';
+import { PoisonError, Processor, withDrizzle } from 'postrider';
+import { deliver } from 'postrider/testing';
 
 const url = process.env.DATABASE_URL;
 /** Each pool has one connection, so that a late statement would reach the next message. */
 const DRIVERS = {
-  pg: () => onPg({ connection: { connectionString: url, max: 1 } }),
-  'Postgres.js': () => onPostgresJs({ connection: { url, max: 1, fetch_types: false } }),
+  pg: (logger) => onPg({ connection: { connectionString: url, max: 1 }, logger }),
+  'Postgres.js': (logger) => onPostgresJs({ connection: { url, max: 1, fetch_types: false }, logger }),
 };
 
 const insert = (tx, id) => tx.execute(`insert into written values ('${id}')`);
 /** Runs `step` in a transaction that is nested `depth` levels deep. */
 const nest = (tx, depth, step) =>
   depth ? tx.transaction((inner) => nest(inner, depth - 1, step)) : step(tx);
+const message = () => ({ id: randomUUID(), body: Buffer.alloc(0) });
+const ignore = () => {};
+
+const ROLLED_BACK = /outlived its handler and was rolled back: await it/;
+const UNFINISHED = /outlived its handler and did not finish: await it/;
+const NOT_AWAITED = /outlived its handler and .*: await it/;
 
 /** A promise with a function that fulfils it. */
 function signal() {
@@ -30,20 +37,34 @@ function signal() {
   return Object.assign(sent, { send });
 }
 
-async function open(t, driver, attempts = 1) {
-  const db = DRIVERS[driver]();
+async function open(t, driver, attempts = 1, logger = false) {
+  const db = DRIVERS[driver](logger);
   t.after(() => db.$client.end());
   await db.execute('create temporary table written (id text)');
   const processor = new Processor('nested', { database: withDrizzle(db), attempts, logger: { warn() {} } });
   return {
-    handle: (handler) =>
-      processor.process({ id: randomUUID(), body: Buffer.alloc(0) }, (_, tx) => handler(tx)),
+    db,
+    handle: (handler) => processor.process(message(), (_, tx) => handler(tx)),
     async written() {
       const result = await db.execute('select id from written order by id');
       return (result.rows ?? result).map(({ id }) => id);
     },
   };
 }
+
+/** Returns a handler that gives a step up, writes its own row and returns. The step then calls `finish`. */
+const givingUp = (depth, finish) => async (tx) => {
+  const [started, returned] = [signal(), signal()];
+  const step = async (inner) => {
+    await insert(inner, 'half');
+    started.send();
+    await returned;
+    await finish(inner);
+  };
+  await Promise.race([nest(tx, depth, step), started]);
+  await insert(tx, 'own');
+  setImmediate().then(returned.send);
+};
 
 const LATE_STEPS = {
   writes: (tx) => insert(tx, 'late'),
@@ -90,6 +111,19 @@ for (const driver of Object.keys(DRIVERS)) {
         });
       }
 
+      for (const [name, finish] of Object.entries({
+        fails: LATE_STEPS.fails,
+        'has an SQL error': (tx) => tx.execute('select 1 / 0'),
+        'ignores an SQL error': (tx) => tx.execute('select 1 / 0').catch(ignore),
+      })) {
+        it(`a step at depth ${depth} that ${name} after its handler has returned fails the attempt`, async (t) => {
+          const { handle, written } = await open(t, driver);
+          await assert.rejects(handle(givingUp(depth, finish)), NOT_AWAITED);
+          assert.equal(await handle((tx) => insert(tx, 'next')), 'process');
+          assert.deepEqual(await written(), ['next']);
+        });
+      }
+
       it(`a connection that is lost at depth ${depth} does not end the process`, async (t) => {
         const { handle } = await open(t, driver, 2);
         const step = t.mock.fn(async () => {});
@@ -98,6 +132,75 @@ for (const driver of Object.keys(DRIVERS)) {
         assert.equal(step.mock.callCount(), 2);
       });
     }
+
+    it('a late step that has sent all its statements is committed if it succeeds', async (t) => {
+      const { handle, written } = await open(t, driver);
+      assert.equal(await handle(givingUp(1, () => setTimeout(20))), 'process');
+      assert.deepEqual(await written(), ['half', 'own']);
+    });
+
+    it('a late step that never ends fails the attempt, even if the last wait for it fails', async (t) => {
+      const logQuery = t.mock.fn((text) => assert.notEqual(text, 'select 1'));
+      const { handle, written } = await open(t, driver, 1, { logQuery });
+      let leftover;
+      const hang = (tx) => {
+        leftover = tx;
+        return signal();
+      };
+      await assert.rejects(handle(givingUp(1, hang)), UNFINISHED);
+      assert.ok(logQuery.mock.calls.some(({ error }) => error));
+      await assert.rejects(insert(leftover, 'late'), ({ cause }) => /handler has returned/.test(cause));
+      assert.deepEqual(await written(), []);
+    });
+
+    it('a late step fails the attempt if the rollback of another has undone a part of it', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const [started, wrote, returned] = [signal(), signal(), signal()];
+      const handler = async (tx) => {
+        const late = tx.transaction(async (inner) => {
+          await started;
+          await insert(inner, 'half');
+          wrote.send();
+          await returned;
+        });
+        late.catch(ignore);
+        const failing = () => {
+          started.send();
+          return wrote.then(LATE_STEPS.fails);
+        };
+        await assert.rejects(tx.transaction(failing), /the step failed/);
+        setImmediate().then(returned.send);
+      };
+      await assert.rejects(handle(handler), /overlapped one that was rolled back: await it/);
+      assert.deepEqual(await written(), []);
+    });
+
+    it('a late step that fails without a listener fails the attempt, and not the process', async (t) => {
+      const { handle } = await open(t, driver);
+      const handler = (tx) => void tx.transaction(LATE_STEPS.fails);
+      await assert.rejects(handle(handler), NOT_AWAITED);
+    });
+
+    it("deliver reports a late step, also in the test's transaction", async (t) => {
+      const { db, written } = await open(t, driver);
+      const handler = (_, tx) => givingUp(1, LATE_STEPS.fails)(tx);
+      const check = (it) =>
+        assert.rejects(deliver(withDrizzle(it), 'nested', message(), handler), NOT_AWAITED);
+      await check(db);
+      await db.transaction((tx) => check(tx).then(() => insert(tx, 'test')));
+      assert.deepEqual(await written(), ['test']);
+    });
+
+    it('a message with a late step is deferred until an attempt awaits the step', async (t) => {
+      const { db, written } = await open(t, driver);
+      const options = { database: withDrizzle(db), retryForMs: 60_000, logger: { warn() {} } };
+      const processor = new Processor(randomUUID(), options);
+      const handler = (_, tx) => givingUp(1, LATE_STEPS.fails)(tx);
+      assert.equal(await processor.process(message(), handler), 'deferred');
+      await db.execute('select postrider.inbox_retry(number) from postrider.inbox_deferred');
+      assert.equal(await processor.runDue((_, tx) => tx.transaction((inner) => insert(inner, 'kept'))), 1);
+      assert.deepEqual(await written(), ['kept']);
+    });
 
     it('a running handler gets the results and the errors of its steps', async (t) => {
       const { handle, written } = await open(t, driver);
@@ -119,7 +222,7 @@ it('Postgres.js still runs the array of statements that a step returns', async (
   assert.deepEqual(await written(), ['a', 'b']);
 });
 
-it('Postgres.js rolls back a step that its handler aborts before it returns', async (t) => {
+it('Postgres.js fails an attempt whose handler aborts a step and does not await it', async (t) => {
   const { handle, written } = await open(t, 'Postgres.js');
   const [started, abort] = [signal(), new AbortController()];
   const step = async (tx) => {
@@ -127,15 +230,16 @@ it('Postgres.js rolls back a step that its handler aborts before it returns', as
     started.send();
     await setTimeout(60_000, null, { signal: abort.signal });
   };
-  await handle(async (tx) => {
-    await insert(tx, 'kept');
+  const handler = async (tx) => {
+    await insert(tx, 'own');
     await Promise.race([tx.transaction(step), started]);
     abort.abort();
-  });
-  assert.deepEqual(await written(), ['kept']);
+  };
+  await assert.rejects(handle(handler), ROLLED_BACK);
+  assert.deepEqual(await written(), []);
 });
 
-it('Postgres.js rolls back a step that is aborted during a statement', async (t) => {
+it('Postgres.js fails an attempt whose step is aborted during a statement', async (t) => {
   const { handle, written } = await open(t, 'Postgres.js');
   const [started, abort] = [signal(), new AbortController()];
   const step = async (tx) => {
@@ -144,11 +248,12 @@ it('Postgres.js rolls back a step that is aborted during a statement', async (t)
     await tx.execute('select pg_sleep(0.1)');
     abort.signal.throwIfAborted();
   };
-  await handle(async (tx) => {
+  const handler = async (tx) => {
     await Promise.race([tx.transaction(step), started]);
     await setTimeout(1); // The driver has then sent the statement.
     abort.abort();
-  });
+  };
+  await assert.rejects(handle(handler), ROLLED_BACK);
   assert.deepEqual(await written(), []);
 });
 
@@ -162,13 +267,48 @@ it('Postgres.js commits all of a step that is not awaited and only runs statemen
   assert.deepEqual(await written(), [...'abcd']);
 });
 
-it('Postgres.js does not wait for ever for a step that polls', { timeout: 120_000 }, async (t) => {
+it('Postgres.js commits a late step that recovers from the failure of a step inside it', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const recover = async (tx) => {
+    const undo = (inner) => insert(inner, 'undone').then(() => inner.execute('select 1 / 0'));
+    await assert.rejects(nest(tx, 2, undo), /1 \/ 0/);
+    await insert(tx, 'rest');
+  };
+  assert.equal(await handle(givingUp(1, recover)), 'process');
+  assert.deepEqual(await written(), ['half', 'own', 'rest']);
+});
+
+it("Postgres.js fails an attempt if a late step recovers from a rollback of the handler's row", async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const started = signal();
+  const handler = async (tx) => {
+    const returned = started.then(() => insert(tx, 'own'));
+    const failing = () => {
+      started.send();
+      return returned.then(() => setImmediate()).then(LATE_STEPS.fails);
+    };
+    tx.transaction((outer) => outer.transaction(failing).catch(ignore));
+    await returned;
+  };
+  await assert.rejects(handle(handler), ROLLED_BACK);
+  assert.deepEqual(await written(), []);
+});
+
+it('Postgres.js commits a late step whose last statement follows one that outlasts the wait', async (t) => {
+  const { handle, written } = await open(t, 'Postgres.js');
+  const finish = (tx) => tx.execute('select pg_sleep(1.2)').then(() => insert(tx, 'rest'));
+  assert.equal(await handle(givingUp(1, finish)), 'process');
+  assert.deepEqual(await written(), ['half', 'own', 'rest']);
+});
+
+it('Postgres.js fails an attempt whose late step polls for ever', { timeout: 120_000 }, async (t) => {
   const { handle, written } = await open(t, 'Postgres.js');
   const poll = async (tx) => {
     for (;;) await tx.execute('select pg_sleep(0.05)');
   };
-  await handle((tx) => Promise.race([tx.transaction(poll), insert(tx, 'kept')]));
-  assert.deepEqual(await written(), ['kept']);
+  const handler = (tx) => Promise.race([tx.transaction(poll), insert(tx, 'own')]);
+  await assert.rejects(handle(handler), UNFINISHED);
+  assert.deepEqual(await written(), []);
 });
 
 it('Postgres.js refuses a late statement at once if every step has ended', async (t) => {
@@ -222,4 +362,16 @@ it('a step of Postgres.js that a failed handler could not await does not end the
   await assert.rejects(handle(fail), /the call failed/);
   resumed.send(); // An unhandled rejection would fail this test.
   assert.deepEqual(await written(), []);
+});
+
+it("the handler's error stands, and its connection is freed, if Drizzle cannot release that", async (t) => {
+  const { handle } = await open(t, 'pg', 2);
+  const release = t.mock.fn(() => assert.fail('the clean-up failed'));
+  const handler = async (tx) => {
+    tx.session.client.release = release;
+    throw new PoisonError('a bad row');
+  };
+  await assert.rejects(handle(handler), { reason: 'poison', message: 'a bad row', attempts: 1 });
+  assert.equal(release.mock.callCount(), 1);
+  assert.equal(await handle(ignore), 'process');
 });
