@@ -6,7 +6,7 @@
  */
 
 import { setImmediate } from 'node:timers/promises';
-import { guarded, withClient } from './revocable';
+import { Guard, withClient } from './revocable';
 
 export function isPostgresJs(client: unknown): boolean {
   return typeof client === 'function' && 'unsafe' in client && 'begin' in client;
@@ -17,20 +17,19 @@ export async function whileConnected<T extends object>(
   database: { transaction(work: (transaction: T) => Promise<void>): Promise<unknown> },
   work: (transaction: T) => Promise<void>,
 ): Promise<unknown> {
-  let hasEnded = false;
-  const guard = (client: object) => guarded(client, () => hasEnded, 'the driver has finished it');
+  const guard = new Guard('the driver has finished it');
   try {
     return await database.transaction(async (transaction) => {
       try {
-        await work(withClient(transaction as Record<string, unknown>, guard) as T);
+        await work(withClient(transaction as Record<string, unknown>, (client) => guard.client(client)) as T);
       } finally {
         // A statement can fail before the transaction is rejected.
         await setImmediate();
         // The driver would send COMMIT or ROLLBACK as soon as this function had finished.
-        if (hasEnded) await new Promise(() => {});
+        if (guard.isRevoked) await new Promise(() => {});
       }
     });
   } finally {
-    hasEnded = true;
+    guard.isRevoked = true;
   }
 }
