@@ -18,7 +18,23 @@ struct Corrected {
 }
 
 /// Empty this list after a release.
-const CORRECTED: &[Corrected] = &[];
+const CORRECTED: &[Corrected] = &[
+    Corrected {
+        file: Some("node/tests/nested.mjs"),
+        name: "Postgres.js rolls back a step that its handler aborts before it returns",
+        reason: "a nested transaction that rolls back after its handler has returned fails the attempt",
+    },
+    Corrected {
+        file: Some("node/tests/nested.mjs"),
+        name: "Postgres.js rolls back a step that is aborted during a statement",
+        reason: "a nested transaction that rolls back after its handler has returned fails the attempt",
+    },
+    Corrected {
+        file: Some("node/tests/nested.mjs"),
+        name: "Postgres.js does not wait for ever for a step that polls",
+        reason: "a nested transaction that does not finish fails the attempt, and is not committed in part",
+    },
+];
 
 /// The Rust tests whose names begin with one of these are left out of every release.
 const ALWAYS_OMITTED: &[&str] = &[
@@ -29,6 +45,8 @@ const ALWAYS_OMITTED: &[&str] = &[
     "git_urls::pip",
     "newest::",
     "packages::java_packages_",
+    // These tests repeat the libraries' own tests on other runtimes.
+    "oldest::",
     // These long tests repeat scenarios that also run in a shorter form.
     "conformance::catching_up::every_",
     "conformance::complement::",
@@ -89,6 +107,7 @@ fn disable(text: &str, name: &str) -> Result<String> {
     let disabled = text
         .replace(&format!("def {name}("), &format!("def _{name}("))
         .replace(&format!("test('{name}'"), &format!("test.skip('{name}'"))
+        .replace(&format!("it('{name}'"), &format!("it.skip('{name}'"))
         .replace(&format!("func {name}("), &format!("func _{name}("))
         .replace(&format!("@Test\n    void {name}("), &format!("void {name}("));
     ensure!(disabled != text, "find the test {name:?}: update its entry in {}", file!());
@@ -120,6 +139,7 @@ mod tests {
     fn only_the_named_test_is_disabled() -> Result<()> {
         assert_eq!(disable("def test_a(): def test_ab():", "test_a")?, "def _test_a(): def test_ab():");
         assert_eq!(disable("test('a', f); test('a b', f);", "a")?, "test.skip('a', f); test('a b', f);");
+        assert_eq!(disable("it('a', f); it('a b', f);", "a")?, "it.skip('a', f); it('a b', f);");
         assert_eq!(disable("func TestA(t) func TestAB(t)", "TestA")?, "func _TestA(t) func TestAB(t)");
         assert_eq!(disable("    @Test\n    void a() {", "a")?, "    void a() {");
         assert!(disable("def test_ab():", "test_a").is_err());
