@@ -10,6 +10,7 @@ mod loops;
 mod modes;
 mod neighbour;
 mod newest;
+mod oldest;
 mod packages;
 mod project;
 mod remote_service;
