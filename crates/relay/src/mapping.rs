@@ -175,6 +175,9 @@ pub(crate) struct Event<'a> {
     payload_text: Option<&'a str>,
     /// The value of `{row_headers}`. Set only for the body template.
     row_headers: Option<&'a str>,
+    /// The row's own header `traceparent`, if it stands in for the column. Set only for the templates of headers. The id and
+    /// the body must not depend on it, because an inbox compares them with those that an earlier release has sent.
+    header_traceparent: Option<&'a str>,
 }
 
 impl<'a> Event<'a> {
@@ -188,6 +191,7 @@ impl<'a> Event<'a> {
             payload: None,
             payload_text: None,
             row_headers: None,
+            header_traceparent: None,
         }
     }
 }
@@ -239,8 +243,24 @@ impl Mapping {
         }
     }
 
-    /// See [`Message::unpublished_traceparent`].
-    fn unpublished_traceparent<'a>(&self, row: &Row<'a>) -> Option<&'a str> {
+    /// Returns the headers with which the mapping of `row` starts. `all` is an empty table.
+    fn new_headers(&self, row: &Row<'_>, all: HeaderTable) -> Headers {
+        // A preset may read the trace context from an extra column.
+        let extras = (0..self.settings.extras.len()).map(|number| row.extra(number));
+        let mut columns = extras.filter(|cell| cell.name() == TRACEPARENT).chain([row.traceparent]);
+        Headers {
+            all,
+            only_flat: self.properties.flat_headers,
+            accepts_traceparent: columns.all(|cell| matches!(cell.text(), Ok(None | Some("")))),
+            ..Headers::default()
+        }
+    }
+
+    /// See [`Message::kept_traceparent`].
+    fn kept_traceparent<'a>(&self, row: &Row<'a>, headers: &'a Headers) -> Option<&'a str> {
+        if let Some(traceparent) = &headers.traceparent {
+            return Some(traceparent);
+        }
         let text = self.keeps_traceparents.then(|| row.traceparent.text())?.ok()??;
         short_string("traceparent", text).ok()
     }
@@ -372,11 +392,7 @@ impl Mapping {
         scratch: &mut Scratch,
     ) -> Result<(Message, Vec<Box<str>>), MappingError> {
         let row = event.row;
-        let mut headers = Headers {
-            all: std::mem::take(&mut scratch.headers).emptied(),
-            only_flat: self.properties.flat_headers,
-            ..Headers::default()
-        };
+        let mut headers = self.new_headers(row, std::mem::take(&mut scratch.headers).emptied());
         self.add_headers(event, &mut headers)?;
         let from_row = optional_short_string("content type", row.content_type.text()?)?;
         let content_type = from_row.unwrap_or_else(|| default_content_type(row.payload.kind));
@@ -389,7 +405,7 @@ impl Mapping {
             EncodedBody::Payload => (self.properties.body(row.payload, max)?, content_type),
             EncodedBody::Envelope(body, content_type) => (body, content_type),
         };
-        self.properties.add_headers(event, &mut headers.all)?;
+        self.properties.add_headers(event, &mut headers)?;
         let Properties { message_id: custom_id, event_type: custom_type, correlation_id } =
             self.properties.render(event)?;
         let reply_to = self.properties.reply_to(event)?;
@@ -403,7 +419,7 @@ impl Mapping {
             routing_key: &scratch.routing_key,
             message_id: custom_id.as_deref().unwrap_or(message_id),
             outbox_id: event.id.filter(|id| custom_id.as_ref().is_some_and(|custom| custom != id)),
-            traceparent: self.unpublished_traceparent(row),
+            traceparent: self.kept_traceparent(row, &headers),
             event_type: custom_type.as_deref().unwrap_or(event_type),
             correlation_id: if self.properties.has_custom_correlation_id() {
                 correlation_id.as_deref()

@@ -85,7 +85,7 @@ pub(crate) struct Parts<'a> {
     pub(crate) message_id: &'a str,
     /// See [`Message::outbox_id`].
     pub(crate) outbox_id: Option<&'a str>,
-    /// See [`Message::unpublished_traceparent`].
+    /// See [`Message::kept_traceparent`].
     pub(crate) traceparent: Option<&'a str>,
     pub(crate) event_type: &'a str,
     pub(crate) correlation_id: Option<&'a str>,
@@ -155,7 +155,7 @@ impl Message {
             routing_key,
             message_id: self.message_id(),
             outbox_id: self.outbox_id(),
-            traceparent: self.unpublished_traceparent(),
+            traceparent: self.kept_traceparent(),
             event_type: self.event_type(),
             correlation_id: self.correlation_id(),
             content_type: self.content_type(),
@@ -168,6 +168,18 @@ impl Message {
             body: self.large_body.clone().map_or(Body::Borrowed(self.body()), Body::Owned),
         };
         Message::new(parts, &mut Vec::new())
+    }
+
+    /// Copies the message without the headers that carry its [kept trace context](Self::kept_traceparent), if it has one.
+    pub(crate) fn without_trace_headers(&self) -> Option<Message> {
+        let traceparent = self.kept_traceparent()?;
+        let mut others = HeaderTable::default();
+        for (name, value) in self.headers() {
+            if !matches!(value, HeaderValue::Text(text) if text.contains(traceparent)) {
+                others.push(name, value);
+            }
+        }
+        self.with(Arc::clone(&self.exchange), self.routing_key(), others.as_bytes()).ok()
     }
 
     /// The exchange and routing key, quoted for an error text.
@@ -190,8 +202,9 @@ impl Message {
         self.text_if_any(Part::OutboxId)
     }
 
-    /// The row's trace context, if traces are exported and the message format has no header for it.
-    pub(crate) fn unpublished_traceparent(&self) -> Option<&str> {
+    /// The row's trace context, if the message may lack a header for it. That is the case if it comes from the row's own
+    /// headers, or if traces are exported and the message format has no standard headers.
+    pub(crate) fn kept_traceparent(&self) -> Option<&str> {
         self.text_if_any(Part::Traceparent)
     }
 

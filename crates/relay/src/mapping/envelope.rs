@@ -9,8 +9,8 @@ use serde::de::IgnoredAny;
 
 use super::template::Template;
 use crate::message::{
-    Body, HeaderValue, Headers, MappingError, Reason, check_body_size, is_own_header, read_headers,
-    short_string,
+    Body, HeaderValue, Headers, MappingError, Reason, TRACEPARENT, check_body_size, is_own_header,
+    read_headers, short_string,
 };
 use crate::outbox::{ColumnType, Extra, ExtraPlace, Timestamp};
 
@@ -133,7 +133,8 @@ impl BodyEncoder {
             }
             ResolvedFormat::Envelope => (self.envelope(event, content_type)?, JSON),
             ResolvedFormat::Binary { source, prefix } => {
-                for (name, value) in self.attributes(event, source)? {
+                let from_header = headers.traceparent.clone().map(|value| (TRACEPARENT, value));
+                for (name, value) in from_header.into_iter().chain(self.attributes(event, source)?) {
                     for prefix in prefix.split(',') {
                         let name = format!("{prefix}{name}");
                         headers.all.set(short_string("name of a header", &name)?, HeaderValue::Text(&value));

@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use super::template::{Template, TemplateError};
 use crate::message::{
-    Body, CONTENT_ENCODING, HeaderTable, HeaderValue, MappingError, REPLY_TO, Reason, SHORT_STRING_BYTES_MAX,
-    check_header_size, is_own_header, read_headers, short_string,
+    Body, CONTENT_ENCODING, HeaderTable, HeaderValue, Headers, MappingError, REPLY_TO, Reason,
+    SHORT_STRING_BYTES_MAX, check_header_size, is_own_header, read_headers, short_string,
 };
 use crate::outbox::{Cell, Extra, Timestamp};
 
@@ -254,7 +254,9 @@ impl PropertyTemplates {
     }
 
     /// Adds the configured headers, replacing any of the same name.
-    pub(super) fn add_headers(&self, event: &Event<'_>, table: &mut HeaderTable) -> Result<(), MappingError> {
+    pub(super) fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), MappingError> {
+        let event = &Event { header_traceparent: headers.traceparent.as_deref(), ..*event };
+        let table = &mut headers.all;
         for header in &self.headers {
             let Some(text) = optional(&header.value, event)? else { continue };
             check_header_size(text.len())?;

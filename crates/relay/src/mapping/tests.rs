@@ -183,3 +183,50 @@ fn large_json_columns_are_not_multiplied_in_memory() {
         assert!(error.is_none_or(|error| error.draft.row.is_some_and(|row| row.len() > json.len())));
     }
 }
+
+const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+/// Maps an event whose header `traceparent` has the JSON text `header`. `more` are further columns.
+fn with_trace_header(header: &str, more: &str) -> Result<Mapped, UnmappableRow> {
+    let event = r#""id": 1, "aggregate_type": "a", "aggregate_id": 1, "event_type": "b", "payload": 1"#;
+    let content = format!(r#"{{{event}, "headers": {{"traceparent": {header}}}{more}}}"#);
+    Mapping::new(Settings::default()).map_message(content.as_bytes(), POSITION).result
+}
+
+fn trace_headers(message: &Message) -> Vec<HeaderValue<&str>> {
+    message.headers().filter(|(name, _)| *name == TRACEPARENT).map(|(_, value)| value).collect()
+}
+
+#[test]
+fn a_traceparent_header_counts_if_the_column_has_no_value() {
+    for (column, expected, dropped) in [
+        ("", TRACE, 0),
+        (r#", "traceparent": null"#, TRACE, 0),
+        (r#", "traceparent": """#, TRACE, 0),
+        (r#", "traceparent": "column""#, "column", 1),
+    ] {
+        let mapped = with_trace_header(&format!("{TRACE:?}"), column).unwrap();
+        assert_eq!(trace_headers(&mapped.message), [HeaderValue::Text(expected)], "{column}");
+        assert_eq!(mapped.dropped_headers.len(), dropped, "{column}");
+        assert_eq!(StoredMessage::from(&mapped.message).complete(POSITION, 1).unwrap(), mapped.message);
+    }
+    let refused = with_trace_header(&format!("{TRACE:?}"), r#", "event_version": "x""#).unwrap_err();
+    let retried = refused.draft.complete(POSITION, 1).unwrap();
+    assert_eq!(trace_headers(&retried), [HeaderValue::Text(TRACE)]);
+}
+
+#[test]
+fn an_invalid_traceparent_header_is_dropped() {
+    let others = ["null", "1", "true", "{}", r#""""#, r#""trace""#, r#""\ud800""#].map(str::to_owned);
+    let almost = [
+        format!("[{TRACE:?}]"),
+        format!(r#""{TRACE}-\u0000""#),
+        format!(r#""{TRACE}\n""#),
+        format!(r#""{TRACE}-{}""#, "0".repeat(300)),
+    ];
+    for header in others.iter().chain(&almost) {
+        let mapped = with_trace_header(header, "").unwrap();
+        assert!(trace_headers(&mapped.message).is_empty(), "{header}");
+        assert_eq!(mapped.dropped_headers, [Box::from(TRACEPARENT)], "{header}");
+    }
+}

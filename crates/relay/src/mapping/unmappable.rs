@@ -1,6 +1,6 @@
 //! Builds what the quarantine stores for a row that cannot be mapped.
 
-use crate::message::{Body, Headers, ReservedEntries, StoredMessage, owned_headers, read_headers};
+use crate::message::{Body, HeaderTable, ReservedEntries, StoredMessage, owned_headers, read_headers};
 use crate::outbox::{Cell, Row, Timestamp};
 use crate::pgoutput::Position;
 
@@ -29,7 +29,7 @@ impl Mapping {
         }
         let required = [row.aggregate_type, row.aggregate_id, row.event_type];
         let routable = required.into_iter().all(|cell| cell.required().is_ok());
-        let mut headers = Headers { only_flat: self.properties.flat_headers, ..Headers::default() };
+        let mut headers = self.new_headers(row, HeaderTable::default());
         // Headers that cannot be built are omitted. The caller already has the error.
         let _ = self.add_headers(&event, &mut headers);
         if let Ok(Some(json)) = row.headers.decoded_text() {
@@ -49,7 +49,7 @@ impl Mapping {
                 (self.properties.body(row.payload, usize::MAX).ok(), content_type)
             }
         };
-        is_complete &= self.properties.add_headers(&event, &mut headers.all).is_ok();
+        is_complete &= self.properties.add_headers(&event, &mut headers).is_ok();
         let Properties { message_id, event_type, correlation_id } =
             self.properties.render(&event).unwrap_or_default();
         let (reply_to, content_encoding) =
@@ -59,7 +59,7 @@ impl Mapping {
             (reply_to.unwrap_or_default(), content_encoding.unwrap_or_default());
         let reserved = ReservedEntries {
             outbox_id: id.filter(|id| message_id.as_ref().is_some_and(|custom| custom != id)),
-            traceparent: self.unpublished_traceparent(row),
+            traceparent: self.kept_traceparent(row, &headers),
             priority: self.properties.priority(&event).unwrap_or_default(),
             expiration_ms: self.properties.expiration_ms(&event).unwrap_or_default(),
             reply_to: reply_to.as_deref(),

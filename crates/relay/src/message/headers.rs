@@ -1,14 +1,14 @@
 //! Reserved header names, and the conversion of a row's JSON headers to AMQP headers.
 //!
 //! A row cannot set a reserved header. Otherwise it could forge `postrider_position`, which matches a
-//! returned message to its event.
+//! returned message to its event. The exception is `traceparent`, which OpenTelemetry's propagators write there.
 
 use std::collections::BTreeMap;
 
 use super::header_table::HeaderTable;
 use super::header_value::HeaderValue;
 use super::json::for_each_member;
-use super::limits::{HEADER_BYTES_MAX, check_header_size};
+use super::limits::{HEADER_BYTES_MAX, SHORT_STRING_BYTES_MAX, check_header_size};
 use super::reason::{MappingError, Reason};
 
 /// The headers of a message under construction.
@@ -19,6 +19,10 @@ pub(crate) struct Headers {
     pub(crate) dropped: Vec<Box<str>>,
     /// Silently drop arrays and objects instead of rejecting the row.
     pub(crate) only_flat: bool,
+    /// The row has no trace context in a column, so it may have one among its headers.
+    pub(crate) accepts_traceparent: bool,
+    /// The row's header `traceparent`, if it was accepted.
+    pub(crate) traceparent: Option<String>,
     /// Row headers that AMQP cannot represent, with their JSON text.
     pub(crate) bad: Vec<(Box<str>, Box<str>)>,
 }
@@ -112,13 +116,32 @@ impl Headers {
         if matches!(name, "CC" | "BCC") {
             return Err(format!("the header {name} would make the broker route copies of the message"));
         }
-        if is_own_header(name) {
+        if name == TRACEPARENT
+            && self.accepts_traceparent
+            && let Some(traceparent) = trace_context(raw)
+        {
+            // An empty column has already added an empty header.
+            self.all.set(name, HeaderValue::Text(&traceparent));
+            self.traceparent = Some(traceparent);
+        } else if is_own_header(name) {
             self.dropped.push(name.into());
         } else if let Some(value) = scalar(raw).map_err(|what| format!("the header {name:?} {what}"))? {
             self.all.push(name, value.borrowed());
         }
         Ok(())
     }
+}
+
+/// Returns the JSON string if it has the form of a W3C `traceparent`: a version, a trace id, a parent id and flags in
+/// hexadecimal. A later version may append fields.
+fn trace_context(raw: &str) -> Option<String> {
+    const FIELD_DIGITS: [usize; 4] = [2, 32, 16, 2];
+    if raw.len() > SHORT_STRING_BYTES_MAX {
+        return None;
+    }
+    let text: String = serde_json::from_str(raw).ok()?;
+    let has_fields = text.split('-').map(str::len).take(FIELD_DIGITS.len()).eq(FIELD_DIGITS);
+    (has_fields && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())).then_some(text)
 }
 
 /// Converts a JSON scalar, returning `None` for null. A number that is not a 64-bit integer keeps its text.

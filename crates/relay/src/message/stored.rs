@@ -58,7 +58,7 @@ impl From<&Message> for StoredMessage {
         let mut headers = owned_headers(message.headers());
         let reserved = ReservedEntries {
             outbox_id: message.outbox_id(),
-            traceparent: message.unpublished_traceparent(),
+            traceparent: message.kept_traceparent(),
             priority: message.priority,
             expiration_ms: message.expiration_ms,
             reply_to: message.reply_to(),

@@ -122,6 +122,11 @@ impl<'a> Row<'a> {
 }
 
 impl<'a> Cell<'a> {
+    /// The column's name in the table.
+    pub(crate) fn name(self) -> &'a str {
+        self.name
+    }
+
     /// The bytes as PostgreSQL prints them, or `None` for NULL. Fails if the column is missing.
     pub(crate) fn bytes(self) -> Result<Option<&'a [u8]>, MappingError> {
         match self.value {

@@ -157,6 +157,19 @@ impl OutstandingEvent {
         self.content.as_ref().ok()
     }
 
+    /// Removes the trace context from the message if its headers then fit into `frame_max`, and returns whether they do.
+    /// A trace is not worth an event in quarantine.
+    pub(super) fn fit_without_trace(&mut self, frame_max: u32) -> bool {
+        let smaller = self.message().and_then(Message::without_trace_headers);
+        let Some(message) = smaller.filter(|message| message.header_frame_bytes() <= frame_max as usize)
+        else {
+            return false;
+        };
+        self.header_bytes = message.header_frame_bytes();
+        self.content = Ok(message);
+        true
+    }
+
     /// Whether the event completes without being sent, because it is erased or its replay is cancelled.
     pub(crate) fn is_dropped(&self, cx: &Context) -> bool {
         self.is_erased || cx.replays.is_cancelled(self.replay)

@@ -308,9 +308,12 @@ impl Scheduler {
                 self.aggregates.resume(id, Next::Ready);
             }
             Decision::HeadersTooLarge { frame_max } => {
-                let size = head.header_bytes;
-                let detail = format!("its headers take {size} bytes, the broker's frame_max is {frame_max}");
-                head.fail(Reason::HeaderTooLarge, detail);
+                if !head.fit_without_trace(frame_max) {
+                    let size = head.header_bytes;
+                    let detail =
+                        format!("its headers take {size} bytes, the broker's frame_max is {frame_max}");
+                    head.fail(Reason::HeaderTooLarge, detail);
+                }
                 self.aggregates.resume(id, Next::Ready);
             }
             Decision::Send | Decision::Unmappable => unreachable!("{decision:?} does not block a head"),

@@ -80,8 +80,8 @@ impl OutstandingEvent {
                 self.header(|name| name == wanted).or_else(|| self.header(|name| name.ends_with(wanted)));
             text.filter(|text| text.len() <= TRACE_TEXT_MAX)
         };
-        let unpublished = self.message().and_then(|message| message.unpublished_traceparent());
-        let traceparent = unpublished.or_else(|| header(TRACEPARENT))?;
+        let kept = self.message().and_then(|message| message.kept_traceparent());
+        let traceparent = kept.or_else(|| header(TRACEPARENT))?;
         let flags = u8::from_str_radix(traceparent.trim().split('-').nth(3)?, 16).ok()?;
         (flags & 1 == 1).then(|| TracedEvent {
             event: self.summary(key),

@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use postrider_relay::{Change, HeaderValue, Lsn, Mapper, Message, Position};
@@ -100,6 +101,45 @@ fn message_presets_match_the_golden_file() {
     }
     let golden = std::fs::read_to_string(GOLDEN).expect("read the messages");
     assert!(all == golden, "the messages differ from presets/messages.txt:\n{all}");
+}
+
+/// The body stays as it is without a trace, because an inbox may have the fingerprint of that body from an earlier release.
+#[test]
+fn a_traceparent_header_stands_in_for_the_column_under_every_preset() {
+    let [untraced @ .., (_, _, trace)] = COLUMNS;
+    let headers = format!(r#"{{"tenant": "acme", "priority": 3, "traceparent": "{trace}"}}"#);
+    let traced =
+        untraced.map(|(name, kind, value)| (name, kind, if name == "headers" { &*headers } else { value }));
+    for name in MESSAGE {
+        let set = [&*format!("message.preset={name}")];
+        let [untraced, from_header] =
+            [untraced, traced].map(|columns| match insert(&set, "outbox", &columns, 3) {
+                Change::Event(event) => event.message,
+                other => panic!("{name}: {other:?}"),
+            });
+        let from_column = message(&set);
+        let mut expected: BTreeMap<_, _> = from_column.headers().collect();
+        expected.insert("traceparent", HeaderValue::Text(trace));
+        assert_eq!(from_header.headers().collect::<BTreeMap<_, _>>(), expected, "{name}");
+        assert_eq!(from_header.body(), untraced.body(), "{name}");
+    }
+}
+
+#[test]
+fn an_extra_column_named_traceparent_takes_the_place_of_the_standard_one() {
+    let set = ["outbox.traceparent=", "outbox.extra=traceparent", "message.headers=copy={traceparent}"];
+    let (_, _, trace) = COLUMNS[10];
+    let headers = format!(r#"{{"traceparent": "{trace}"}}"#);
+    for (column, expected) in
+        [("", vec![("traceparent", trace), ("copy", trace)]), ("own", vec![("copy", "own")])]
+    {
+        let columns = [&COLUMNS[..6], &[("headers", 3802, &*headers), ("traceparent", 25, column)]].concat();
+        let Change::Event(event) = insert(&set, "outbox", &columns, 3) else { panic!("{column}") };
+        let found = event.message.headers().filter(|(name, _)| ["traceparent", "copy"].contains(name));
+        let expected: Vec<_> =
+            expected.into_iter().map(|(name, text)| (name, HeaderValue::Text(text))).collect();
+        assert_eq!(found.collect::<Vec<_>>(), expected);
+    }
 }
 
 /// The inbox reports a `mismatch` if an id arrives again with another body.

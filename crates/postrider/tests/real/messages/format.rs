@@ -136,6 +136,30 @@ async fn every_column_reaches_the_message() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_traceparent_header_is_sent_unless_it_alone_exceeds_frame_max() -> Result<()> {
+    const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let mut env = TestEnv::new("golden trace").await?;
+    let url = format!("{}?frame_max=8192", env.scope.amqp_url());
+    env.set("rabbitmq.url", &url);
+    let mut relay = env.start_relay().await?;
+    // The other headers and the properties take about 260 bytes, and the trace context takes 72. The last two events
+    // are stored before they are sent.
+    for (padding, delay, expected) in [
+        (7800, None, Some(TRACE)),
+        (7895, None, None),
+        (7800, Some("0.5 s"), Some(TRACE)),
+        (7895, Some("0.5 s"), None),
+    ] {
+        let insert = "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, headers, due_at)
+            values ('order', '1', 'placed', '1', jsonb_build_object('traceparent', $1::text, 'padding', repeat('x', $2)),
+              now() + $3::text::interval)";
+        env.sql.execute(insert, &[&TRACE, &padding, &delay]).await?;
+        assert_eq!(env.next_message().await?.text("traceparent"), expected, "{padding} {delay:?}");
+    }
+    relay.expect_drain().await
+}
+
+#[tokio::test]
 async fn reserved_headers_are_dropped_and_logged_once() -> Result<()> {
     let env = TestEnv::new("golden reserved").await?;
     let mut relay = env.start_relay().await?;
