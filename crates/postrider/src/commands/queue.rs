@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 use std::process::ExitCode;
 
+use postrider_rabbitmq::internal::exchange_type;
 use postrider_rabbitmq::{
     Declaration, Partitions, Topology, TopologyError, TopologyObject, declare_topology,
 };
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{DeclareArgs, Queue};
 use crate::config::{Config, ConfigError, build};
-use crate::output::{notice, print, print_json, print_stderr};
+use crate::output::{notice, print, print_json};
 
 pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyhow::Result<ExitCode> {
     let mut settings = build::publisher(config)?;
@@ -22,21 +23,37 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
         let message = "bind the queue: rabbitmq.exchange is empty or a template; give --exchange";
         return Err(ConfigError(message.to_owned()).into());
     }
-    for pattern in args.bind.iter().filter(|pattern| has_literal_wildcard(pattern)) {
-        print_stderr(&format!(
-            "postrider: the pattern {pattern:?} may match no event, because * and # are wildcards only as whole \
-             words, as in 'order.*'; repeat --bind for several patterns"
-        ));
-    }
     let topology = Topology {
         queue: args.name.clone(),
         patterns: args.bind.clone(),
         partitions: partitions(config, args)?,
     };
-    let declarations = match Box::pin(declare_topology(&settings, &topology, args.dry_run)).await {
+    let result = Box::pin(declare_topology(&settings, &topology, args.dry_run)).await;
+    let found = match &result {
+        Ok(_) | Err(TopologyError::Refused(_)) => Box::pin(exchange_type(&settings)).await,
+        Err(TopologyError::Outage(_) | TopologyError::Invalid(_)) => None,
+    };
+    let (exchange, actual_type) = (&settings.exchange, found.as_ref().unwrap_or(&settings.exchange_type));
+    if found.is_none() && result.is_ok() {
+        notice(&format!(
+            "the type of the exchange {exchange:?} could not be checked, probably because the user lacks the configure \
+             permission on it; the patterns were checked for the type {actual_type} (rabbitmq.exchange_type)"
+        ));
+    }
+    for pattern in &args.bind {
+        if let Some(problem) = pattern_problem(pattern, exchange, actual_type) {
+            notice(&format!("the pattern {pattern:?} {problem}"));
+        }
+    }
+    let mut declarations = match result {
         Err(TopologyError::Invalid(message)) => return Err(ConfigError(message).into()),
         result => result?,
     };
+    // The first object is the relay's exchange, for which any type is accepted.
+    if let Some(Declaration { object: TopologyObject::Exchange { kind, .. }, .. }) = declarations.first_mut()
+    {
+        kind.clone_from(actual_type);
+    }
     if let Some(count) = args.partitions {
         notice(&format!(
             "to read all partitions, give each replica queue={:?}, partitions={count} and retry_for",
@@ -62,6 +79,32 @@ pub(crate) async fn queue(config: &Config, Queue::Declare(args): &Queue) -> anyh
         print(&format!("{object}: {state}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says how an exchange of the type `kind` treats the pattern, if that is not what the pattern suggests.
+fn pattern_problem(pattern: &str, exchange: &str, kind: &str) -> Option<String> {
+    let because = format!("because the exchange {exchange:?} has the type {kind}");
+    let has_wildcard = pattern.contains(['*', '#']);
+    match kind {
+        "topic" => has_literal_wildcard(pattern).then(|| {
+            "may match no event, because * and # are wildcards only as whole words, as in 'order.*'; repeat --bind for \
+             several patterns"
+                .to_owned()
+        }),
+        "direct" => has_wildcard.then(|| {
+            format!(
+                "may match no event, {because}, which has no wildcards; repeat --bind for each routing key, or \
+                 use a topic exchange"
+            )
+        }),
+        // On a headers exchange, a binding without arguments matches every message.
+        "fanout" | "headers" => (!matches!(pattern, "#" | ""))
+            .then(|| format!("is ignored, {because}; the queue receives every event")),
+        "x-consistent-hash" | "x-modulus-hash" | "x-random" | "x-local-random" => {
+            Some(format!("selects no events, {because}, which divides all events among its queues"))
+        }
+        _ => has_wildcard.then(|| format!("may be ignored or taken literally, {because}; its plugin decides that")),
+    }
 }
 
 /// Whether `*` or `#` is part of a longer word, where a topic exchange treats it as an ordinary character.
@@ -114,5 +157,24 @@ mod tests {
     fn only_whole_words_are_wildcards() {
         assert_eq!(["order*", "a.*,b.*", "order.**", "#.a#"].map(has_literal_wildcard), [true; 4]);
         assert_eq!(["order.*", "#", "*.placed.#", ""].map(has_literal_wildcard), [false; 4]);
+    }
+
+    #[test]
+    fn a_pattern_is_judged_by_the_type_of_the_exchange() {
+        let patterns = ["order.placed", "order.*", "order*", "#", ""];
+        for (kind, expected) in [
+            ("topic", [false, false, true, false, false]),
+            ("direct", [false, true, true, true, false]),
+            ("fanout", [true, true, true, false, false]),
+            ("headers", [true, true, true, false, false]),
+            ("x-consistent-hash", [true; 5]),
+            ("x-delayed-message", [false, true, true, true, false]),
+        ] {
+            assert_eq!(
+                patterns.map(|pattern| pattern_problem(pattern, "x", kind).is_some()),
+                expected,
+                "{kind}"
+            );
+        }
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! All existing objects are checked before any is created, so a conflict leaves the broker unchanged.
 
+pub(crate) mod exchange_type;
 pub(crate) mod length;
 mod plan;
 

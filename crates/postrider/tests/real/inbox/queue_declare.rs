@@ -48,4 +48,30 @@ mod versioned {
         ensure!(error.contains("404"), "a conflict must create nothing: {error}");
         Ok(())
     }
+
+    #[tokio::test]
+    async fn a_pattern_that_the_exchange_ignores_causes_a_warning() -> Result<()> {
+        let scope = Scope::shared("queue patterns").await?;
+        let name = scope.name();
+        let program =
+            Program::new(BINARY).set("rabbitmq.url", scope.amqp_url()).set("rabbitmq.exchange", name);
+        let declare = format!("queue declare {name} --bind order.*");
+        // The first two commands find no exchange. The others find one that differs from the configuration.
+        let direct = "--set rabbitmq.exchange_type=direct";
+        for flags in [&*format!("{direct} --dry-run"), direct, "--dry-run", "--set rabbitmq.declare=false"] {
+            let (printed, warning) = expect(&program, &format!("{declare} {flags}"), 0).await?;
+            ensure!(printed.starts_with("direct exchange"), "{flags}: {printed}");
+            ensure!(warning.contains("may match no event"), "{flags}: {warning}");
+        }
+        let (_, warning) = expect(&program, &format!("{declare} --exchange {name}_topic"), 0).await?;
+        ensure!(warning.is_empty(), "{warning}");
+
+        scope.ctl().add_user(name, "secret").await?;
+        scope.ctl().set_permissions("/", name, ["_own", ".*", ".*"]).await?;
+        let restricted = program.set("rabbitmq.url", scope.amqp_url_for(name, "secret"));
+        let (_, warning) =
+            expect(&restricted, &format!("queue declare {name}_own --bind order.*"), 0).await?;
+        ensure!(warning.contains("could not be checked"), "{warning}");
+        Ok(())
+    }
 }
