@@ -167,6 +167,11 @@ impl Endpoint {
         }
     }
 
+    /// Describes the TLS handshake for an error message.
+    pub(crate) fn tls_step(&self) -> String {
+        format!("agree on TLS with {}", self.peer())
+    }
+
     /// Describes the login for an error message.
     pub(crate) fn login_step(&self) -> String {
         format!("log in to {} as {:?} on vhost {:?}", self.peer(), self.login(), self.vhost)

@@ -40,6 +40,7 @@ mod protocol;
 mod publisher;
 mod settings;
 mod tools;
+mod url_mistake;
 
 pub use compat::*;
 pub use endpoint::{Endpoint, UrlError};
@@ -62,5 +63,6 @@ pub mod internal {
     pub use crate::protocol::handshake::release_series;
     pub use crate::tools::canary::{missing_canary_permissions, refused_canary_queue};
     pub use crate::tools::inspect::{first_refused_key, refused_creation};
+    pub use crate::tools::topology::exchange_type::{current_type, exchange_type};
     pub use crate::tools::topology::length::{QueueLength, queue_length};
 }

@@ -1,6 +1,7 @@
 //! Opens the publisher's connection: authenticates, negotiates limits, opens the vhost and declares the
 //! exchange. Each step has its own timeout and kind of outage.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use amq_protocol::auth::Credentials;
@@ -15,6 +16,7 @@ use super::transport::{connect, read_password};
 use crate::endpoint::Endpoint;
 use crate::outage::{NOT_ALLOWED, Outage, OutageKind, with_timeout};
 use crate::settings::Settings;
+use crate::url_mistake::Symptom;
 
 /// An open connection and its negotiated parameters.
 pub(crate) struct OpenConnection {
@@ -79,7 +81,8 @@ impl OpenConnection {
     /// Connects, logs in and opens the vhost.
     async fn connect(endpoint: &Endpoint, settings: &Settings) -> Result<Self, Outage> {
         let password = read_password(endpoint).await?;
-        let socket = AmqpSocket::new(connect(endpoint).await?);
+        let mut socket = AmqpSocket::new(connect(endpoint).await?);
+        wait_for_greeting(&mut socket, endpoint).await?;
         let step = endpoint.login_step();
         let login = log_in(socket, endpoint, &password, settings)
             .map_err(|error| error.outage(&step, OutageKind::of_login));
@@ -104,6 +107,23 @@ pub async fn agreed_frame_max(endpoint: &Endpoint, settings: &Settings) -> Resul
     Ok(OpenConnection::probe(endpoint, settings).await?.socket.frame_max)
 }
 
+/// Sends the protocol header, and waits until the server has answered with a frame. That frame is left unread.
+async fn wait_for_greeting(socket: &mut AmqpSocket, endpoint: &Endpoint) -> Result<(), Outage> {
+    let (limit, step) = (endpoint.connect_timeout, endpoint.login_step());
+    let broken = |why: &dyn Display| Outage::new(OutageKind::Broken, format!("{step}: {why}"));
+    socket.out.protocol_header();
+    let greeting = async {
+        while !socket.has_frame().map_err(|error| (Symptom::NotAmqp, broken(&error)))? {
+            socket.transfer().await.map_err(|error| (Symptom::of(&error), broken(&error)))?;
+        }
+        Ok(())
+    };
+    let result = tokio::time::timeout(limit, greeting).await;
+    result
+        .unwrap_or_else(|_| Err((Symptom::NoAnswer, Outage::silent(&step, limit))))
+        .map_err(|(symptom, outage)| symptom.explain(outage, endpoint))
+}
+
 /// Authenticates, negotiates the limits and opens the vhost.
 async fn log_in(
     mut socket: AmqpSocket,
@@ -111,7 +131,6 @@ async fn log_in(
     password: &str,
     settings: &Settings,
 ) -> Result<OpenConnection, HandshakeError> {
-    socket.out.protocol_header();
     let mechanism = match endpoint.mechanism {
         mechanism @ (SASLMechanism::External | SASLMechanism::AMQPlain) => mechanism,
         _ => SASLMechanism::Plain,

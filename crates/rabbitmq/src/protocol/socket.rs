@@ -126,6 +126,11 @@ impl AmqpSocket {
         self.write_error.as_ref().is_some_and(|(since, _)| since.elapsed() >= limit)
     }
 
+    /// Whether [`Self::next`] would return a frame.
+    pub(crate) fn has_frame(&self) -> Result<bool, Malformed> {
+        Ok(read(&self.received[self.parsed..], self.frame_max)?.is_some())
+    }
+
     /// Decodes the next complete frame, with its channel number.
     pub(crate) fn next(&mut self) -> Result<Option<(u16, ServerFrame<'_>)>, Malformed> {
         let Some((channel, frame, size)) = read(&self.received[self.parsed..], self.frame_max)? else {

@@ -1,6 +1,7 @@
 //! Everything that precedes the AMQP handshake: reading credentials, name resolution, TCP and TLS.
 
 use std::fmt::Display;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use super::socket::Duplex;
 use super::tls;
 use crate::endpoint::{Endpoint, TlsFiles};
 use crate::outage::{Outage, OutageKind, with_timeout};
+use crate::url_mistake::Symptom;
 
 /// How long an address may stay silent before the next one is tried beside it (RFC 8305, section 5).
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
@@ -41,7 +43,7 @@ pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Box<dyn Duplex>, Outa
 }
 
 /// Sets the options that every connection to the broker uses.
-pub(crate) fn configure(stream: &TcpStream) -> std::io::Result<()> {
+pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     Keepalive::default().apply(stream)
 }
@@ -52,18 +54,26 @@ pub(crate) async fn start_tls(
     config: Arc<ClientConfig>,
     stream: TcpStream,
 ) -> Result<TlsStream<TcpStream>, Outage> {
-    let step = format!("agree on TLS with {}", endpoint.peer());
-    let failed = |error: &dyn Display| Outage::new(OutageKind::Tls, format!("{step}: {error}"));
-    let name = ServerName::try_from(endpoint.server_name().to_owned()).map_err(|error| failed(&error))?;
-    let handshake =
-        TlsConnector::from(config).connect(name, stream).map_err(|error| handshake_failed(&step, &error));
-    with_timeout(endpoint.connect_timeout, &step, handshake).await
+    let name = ServerName::try_from(endpoint.server_name().to_owned())
+        .map_err(|error| Outage::new(OutageKind::Tls, format!("{}: {error}", endpoint.tls_step())))?;
+    finish_tls(endpoint, TlsConnector::from(config).connect(name, stream)).await
 }
 
-/// The outage for a failed TLS handshake.
-pub(crate) fn handshake_failed(step: &str, error: &std::io::Error) -> Outage {
-    let advice = advice_for(error).map(|advice| format!("; {advice}")).unwrap_or_default();
-    Outage::new(OutageKind::Tls, format!("{step}: {error}{advice}"))
+/// Waits for a TLS handshake, and describes its failure.
+pub(crate) async fn finish_tls<S>(
+    endpoint: &Endpoint,
+    handshake: impl Future<Output = io::Result<S>>,
+) -> Result<S, Outage> {
+    let (limit, step) = (endpoint.connect_timeout, endpoint.tls_step());
+    match timeout(limit, handshake).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(error)) => {
+            let advice = advice_for(&error).map(|advice| format!("; {advice}")).unwrap_or_default();
+            let outage = Outage::new(OutageKind::Tls, format!("{step}: {error}{advice}"));
+            Err(Symptom::of(&error).explain(outage, endpoint))
+        }
+        Err(_) => Err(Symptom::NoAnswer.explain(Outage::silent(&step, limit), endpoint)),
+    }
 }
 
 /// Calls `connect` for each of the endpoint's addresses until one succeeds. Also returns the TLS configuration if
@@ -88,7 +98,7 @@ pub(crate) async fn connect_tcp<S, E: Display, F: Future<Output = Result<S, E>>>
         match timeout(NEXT_ADDRESS_AFTER, attempts.next()).await {
             Ok(Some(Ok(stream))) => return Ok((stream, config)),
             Ok(Some(Err(outage))) => failure = outage,
-            Ok(None) => return Err(failure),
+            Ok(None) => return Err(Symptom::Explained.explain(failure, endpoint)),
             Err(_) => {}
         }
     }

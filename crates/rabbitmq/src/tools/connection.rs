@@ -19,8 +19,9 @@ use tokio::time::timeout;
 use super::lapin_error::{describe, reply_code};
 use crate::endpoint::Endpoint;
 use crate::outage::{Outage, OutageKind, with_timeout};
-use crate::protocol::transport::{configure, connect_tcp, handshake_failed, read_password};
+use crate::protocol::transport::{configure, connect_tcp, finish_tls, read_password};
 use crate::settings::Settings;
+use crate::url_mistake::Symptom;
 
 /// An open connection.
 pub(crate) struct LapinConnection {
@@ -56,17 +57,22 @@ impl LapinConnection {
         })?;
 
         if let Some(config) = config {
-            let step = format!("agree on TLS with {peer}");
             let connector = RustlsConnector::from(config);
-            let failed = |error| handshake_failed(&step, &error);
-            let handshake = stream.into_rustls(&connector, endpoint.server_name()).map_err(failed);
-            stream = with_timeout(limit, &step, handshake).await?;
+            stream = finish_tls(endpoint, stream.into_rustls(&connector, endpoint.server_name())).await?;
         }
 
         let opening = postrider_amqp::open(uri(endpoint, password, settings), stream, properties(settings));
         let step = endpoint.login_step();
-        let connection = with_timeout(limit, &step, opening.map_err(|error| refused(&step, &error))).await?;
-        Ok(Self { connection, endpoint: endpoint.clone(), _socket: socket })
+        let (opened, version) = postrider_amqp::with_server_version(timeout(limit, opening)).await;
+        let (symptom, outage) = match opened {
+            Ok(Ok(connection)) => {
+                return Ok(Self { connection, endpoint: endpoint.clone(), _socket: socket });
+            }
+            Ok(Err(error)) => (symptom(&error), refused(&step, &error)),
+            Err(_) => (Symptom::NoAnswer, Outage::silent(&step, limit)),
+        };
+        // The version is part of the broker's greeting.
+        Err(if version.is_some() { outage } else { symptom.explain(outage, endpoint) })
     }
 
     /// Connects to the first endpoint that accepts the login.
@@ -137,6 +143,15 @@ fn properties(settings: &Settings) -> ConnectionProperties {
         .with_connection_name(text(&settings.connection_name))
         .with_client_property("product".into(), text("postrider"))
         .with_client_property("version".into(), text(env!("CARGO_PKG_VERSION")))
+}
+
+/// Classifies a failure before the broker's greeting.
+fn symptom(error: &lapin::Error) -> Symptom {
+    match error.kind() {
+        lapin::ErrorKind::IOError(error) => Symptom::of(error),
+        lapin::ErrorKind::ParsingError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => Symptom::NotAmqp,
+        _ => Symptom::Explained,
+    }
 }
 
 /// Classifies a failed login.

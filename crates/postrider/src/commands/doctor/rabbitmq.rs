@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use postrider_rabbitmq::internal::{refused_creation, release_series};
+use postrider_rabbitmq::internal::{current_type, refused_creation, release_series};
 use postrider_rabbitmq::{
     Endpoint, Event, ExchangeFound, Inspection, Outage, OutageKind, Publisher, Settings, State, WriteFound,
     agreed_frame_max, inspect,
@@ -282,13 +282,6 @@ fn exchange_finding(found: &ExchangeFound, endpoint: &Endpoint, rabbitmq: &Rabbi
     }
 }
 
-/// Extracts the exchange's actual type from a broker error such as "inequivalent arg 'type' for exchange 'x'
-/// in vhost '/': received 'topic' but current is 'direct'".
-fn current_type(reply: &str) -> Option<&str> {
-    let (_, rest) = reply.split_once("inequivalent arg 'type'")?;
-    rest.rsplit_once("current is '")?.1.split('\'').next()
-}
-
 /// Converts a connection failure to a finding.
 fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
     let failed = format!("failed to {outage}");
@@ -311,12 +304,17 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
             let why = "user or password is wrong, or the user may not connect from here; the broker's log says which";
             error(Code::BrokerLogin, why)
         }
-        OutageKind::Tls => error(Code::BrokerTls, "check cacertfile, certfile and keyfile in the URL"),
-        OutageKind::Unreachable => {
-            error(Code::BrokerUnreachable, "check that the broker is running and that the port is correct")
+        OutageKind::Tls => error(
+            Code::BrokerTls,
+            "if the scheme and the port are right, check cacertfile, certfile and keyfile in the URL",
+        ),
+        OutageKind::Unreachable => error(
+            Code::BrokerUnreachable,
+            "check that the broker is running, and the URL's host, port and scheme",
+        ),
+        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed | OutageKind::Broken => {
+            error(Code::BrokerUnreachable, "")
         }
-        OutageKind::Broken => error(Code::BrokerUnreachable, "see the broker's log for the cause"),
-        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed => error(Code::BrokerUnreachable, ""),
     }
 }
 
@@ -403,15 +401,5 @@ mod tests {
             assert_eq!(found.level, Level::Error, "{}", found.what);
             assert_eq!(found.cure, fixes);
         }
-    }
-
-    #[test]
-    fn exchange_type_is_parsed_from_the_broker_error() {
-        let other = "406 PRECONDITION_FAILED - inequivalent arg 'type' for exchange 'x' in vhost '/': received \
-                     'topic' but current is 'direct'";
-        assert_eq!(current_type(other), Some("direct"));
-        let transient = "406 PRECONDITION_FAILED - inequivalent arg 'durable' for exchange 'x' in vhost '/': \
-                         received 'true' but current is 'false'";
-        assert_eq!(current_type(transient), None);
     }
 }
