@@ -1,6 +1,7 @@
 //! The PostgreSQL checks of `postrider doctor`: problems that stop the relay, and risks for the future.
 
 mod database;
+mod failover;
 pub(crate) mod rehearsal;
 mod server_facts;
 mod slot;
@@ -9,8 +10,9 @@ mod values;
 use tokio::time::timeout;
 
 use self::database::{lacks_polling_privilege, polling_findings, schema_findings, unattended_triggers};
+use self::failover::{FailoverFlag, check_other_hosts, standby_settings};
 use self::server_facts::{ServerFacts, server_facts};
-use self::slot::{check_other_hosts, decoding_finding, standby_settings};
+use self::slot::decoding_finding;
 use crate::connect::admin::Admin;
 use crate::connect::privileges;
 use crate::connect::replication::ReplicationConnection;
@@ -33,8 +35,13 @@ pub use values::{check_filter_values, check_further_marks, check_status_values};
 const CONNECT: &str = "connect for replication";
 
 /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
-/// table.
-pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
+/// table. `wants_failover` says whether the slot is meant to have the failover flag.
+pub async fn doctor(
+    admin: &Admin,
+    target: &RelayTarget,
+    columns: &[&str],
+    wants_failover: bool,
+) -> Result<Vec<Finding>, Error> {
     let facts = server_facts(admin, target, columns).await?;
     let mut findings = facts.check_privileges();
     let source = match preflight::source_for(admin, Operation::Relay, target.slot()).await {
@@ -62,18 +69,20 @@ pub async fn doctor(admin: &Admin, target: &RelayTarget, columns: &[&str]) -> Re
     }
     match preflight::inspect(admin, target).await {
         Ok(inspection) => {
+            let actual = inspection.slot.as_ref().and_then(|slot| slot.failover);
+            let flag = FailoverFlag { actual, wanted: wants_failover };
             findings.extend(preflight_findings(admin, target, &inspection).await);
             if let Some(poller) = inspection.poller() {
                 findings.extend(polling_findings(admin, target, poller).await?);
             } else {
                 findings.extend(Box::pin(decoding_finding(admin, target, &inspection)).await);
                 findings.extend(facts.wal(target, &inspection));
-                findings.extend(facts.standbys(admin.version(), target, &inspection));
+                findings.extend(facts.standbys(admin, target.slot(), flag, &inspection));
             }
             findings.extend(standby_settings(&inspection));
             findings.extend(unattended_triggers(admin, target).await?);
             findings.extend(
-                check_other_hosts(admin, Some(target.slot()).filter(|_| source == Source::Wal)).await,
+                check_other_hosts(admin, Some(target.slot()).filter(|_| source == Source::Wal), flag).await,
             );
         }
         // The missing privilege is already among the findings.

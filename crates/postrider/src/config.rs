@@ -244,7 +244,7 @@ pub(crate) struct Prune {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Recover {
     pub(crate) auto: bool,
-    /// Whether a recreated slot is a failover slot.
+    /// Whether the slot is meant to be a failover slot.
     pub(crate) failover: bool,
 }
 

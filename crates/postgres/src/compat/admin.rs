@@ -495,7 +495,7 @@ impl Admin {
     /// Runs all checks and returns the findings, most serious first. `columns` are required in every outbox
     /// table.
     pub async fn doctor(&self, target: &RelayTarget, columns: &[&str]) -> Result<Vec<Finding>, Error> {
-        doctor::doctor(self, target, columns).await
+        doctor::doctor(self, target, columns, true).await
     }
 
     /// Returns a warning for each `message.id` template that can give rows of different tables the same id.

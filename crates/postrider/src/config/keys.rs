@@ -533,7 +533,7 @@ const RECOVER: &[Key] = &[
         "failover",
         Bool,
         Is("true"),
-        "Whether a slot recreated by `recover.auto` is a failover slot (PostgreSQL 17 and later).",
+        "Whether a new slot gets the failover flag (PostgreSQL 17 and later). Turn it off if Patroni copies the slot.",
     ),
 ];
 

@@ -197,10 +197,10 @@ findings! {
     "`grant pg_read_all_stats`"
 47 AheadOfStandbys "ahead_of_standbys" "warning" [FindingCode::AheadOfStandbys]
     "Neither commits nor the slot wait for the standbys, so the relay can publish an event that a failover then loses."
-    "`alter system set synchronized_standby_slots` (PostgreSQL 17), or synchronous replication"
+    "Synchronous replication, or `alter system set synchronized_standby_slots` if the slot has the failover flag"
 48 NotOnStandbys "no_failover_slot" "warning" [FindingCode::NotOnStandbys]
-    "The slot is not synchronised to the standbys (PostgreSQL 17 and later)."
-    "`ALTER_REPLICATION_SLOT … (FAILOVER true)`"
+    "The slot's failover flag differs from `recover.failover` (PostgreSQL 17 and later). PostgreSQL synchronizes only a slot with the flag, and Patroni copies only one without it."
+    "`ALTER_REPLICATION_SLOT … (FAILOVER …)`, or correct `recover.failover`"
 49 BlockedByStandby "blocked_by_standby" "error" [FindingCode::BlockedByStandby]
     "A standby that `synchronized_standby_slots` or `synchronous_standby_names` requires is unavailable, so delivery stops."
     "Restore the standby, or remove it from that setting."
@@ -211,7 +211,7 @@ findings! {
     "Two hosts in `postgres.url` accept writes."
     "Stop the one with the lower timeline."
 52 StandbySlot "standby_slot" "warning" [FindingCode::StandbySlot]
-    "Another host in `postgres.url` is unreachable, has too low a `wal_level`, has no usable copy of the slot, or has its own slot of that name."
+    "Another host in `postgres.url` is unreachable, has too low a `wal_level`, has no usable copy of the slot, or has its own slot of that name. With a single host, no standby reports a copy (PostgreSQL 17 and later)."
     "Raise `wal_level`, set up slot synchronization, and drop a former primary's own slot."
 57 Feature "feature" "error"
     "`recover.auto`, `prune.older_than`, `outbox.published_at`, `outbox.delete_published` or `canary.every_s` is set but \
@@ -228,10 +228,10 @@ findings! {
     "`message.id = \"{schema}.{table}/{id}\"`, a shared sequence, or a `uuid` column"
 60 BrokerUnreachable "broker_unreachable" "error"
     "The broker is unreachable or closes the connection. As a warning: another endpoint or address works."
-    "Start the broker, or correct the host in `rabbitmq.url`."
+    "Start the broker, or correct the host, the port or the scheme in `rabbitmq.url`. If they are right, see the broker's log."
 61 BrokerTls "broker_tls" "error"
     "The TLS handshake failed, or a certificate or key file cannot be read."
-    "Check `cacertfile`, `certfile` and `keyfile` in `rabbitmq.url`."
+    "Check the scheme, the port, `cacertfile`, `certfile` and `keyfile` in `rabbitmq.url`."
 62 BrokerLogin "broker_login" "error"
     "The broker rejected the user name or password."
     "Find the cause in the broker's log, and correct the configured password or the user."

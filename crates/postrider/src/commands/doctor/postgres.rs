@@ -64,7 +64,7 @@ async fn source_findings(admin: &Admin, target: &RelayTarget, config: &Config) -
         findings.push(error_finding(Code::Configuration, problem.what, problem.why).fixes(problem.cure));
     }
     let needed: Vec<&str> = target.columns().iter().map(String::as_str).collect();
-    match doctor::doctor(admin, target, &needed).await {
+    match doctor::doctor(admin, target, &needed, config.recover.failover).await {
         Ok(results) => {
             if results.iter().all(|result| result.severity != Severity::Error) {
                 let (slot, publication) = (target.slot(), target.publication());

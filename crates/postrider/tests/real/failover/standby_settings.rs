@@ -1,9 +1,11 @@
 //! The relay reports a stream or a slot that does not advance, and standby settings that affect it.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use testenv::{LIMIT, PostgresOptions, Stop};
+use serde_json::Value;
+use testenv::relay::Program;
+use testenv::{LIMIT, PostgresOptions, Source, Stop};
 
 use super::cluster::Cluster;
 
@@ -89,5 +91,48 @@ mod extended {
         cluster.deliver(&relay).await?;
         relay.wait_ready(LIMIT).await?;
         cluster.verify(0.into()).await.map(drop)
+    }
+
+    /// Waits until the findings about a failover are `expected`, and returns their fixes.
+    async fn wait_findings(program: &Program, expected: &[&str]) -> Result<String> {
+        let mut found: Vec<Value> = Vec::new();
+        let waited = testenv::eventually(format!("the findings {expected:?}"), LIMIT, async || {
+            found = serde_json::from_str(&program.output(&["doctor", "--json"]).await?.stdout)?;
+            found
+                .retain(|finding| matches!(finding["number"].as_str(), Some("PR-047" | "PR-048" | "PR-052")));
+            Ok(found.iter().map(|finding| &finding["number"]).eq(expected).then_some(()))
+        });
+        waited.await.with_context(|| format!("{found:#?}"))?;
+        Ok(found.iter().map(|finding| finding["cure"].to_string()).collect())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn doctor_leaves_the_flag_off_a_slot_that_a_cluster_manager_copies() -> Result<()> {
+        let mut cluster =
+            Cluster::with_standby_for(Source::Wal, "copied_slot", PostgresOptions::version(18)?).await?;
+        let without_flag = |program: &Program| program.clone().set("recover.failover", "false");
+        let (one_host, admin) = (without_flag(&cluster.env.program), without_flag(&cluster.env.admin));
+        let all_hosts = without_flag(&cluster.program());
+        let fixes = wait_findings(&all_hosts, &["PR-047", "PR-048", "PR-052"]).await?;
+        ensure!(fixes.contains("(FAILOVER false)") && !fixes.contains("alter system"), "{fixes}");
+
+        // The setting alone silences nothing while the standby has no copy.
+        admin.expect(&["slot", "drop", "--yes"]).await?;
+        admin.expect(&["slot", "create"]).await?;
+        wait_findings(&one_host, &["PR-047", "PR-052"]).await?;
+
+        // `synchronized_standby_slots` does not apply to this slot, and `sync_replication_slots` leaves its copy alone.
+        cluster.set(0, "synchronized_standby_slots", "node1")?;
+        cluster.set(1, "sync_replication_slots", "on")?;
+        cluster.copy_slot(1).await?;
+        for (program, expected) in [
+            (&one_host, &["PR-047"][..]),
+            (&all_hosts, &["PR-047"]),
+            (&cluster.program(), &["PR-047", "PR-048"]),
+        ] {
+            let fixes = wait_findings(program, expected).await?;
+            ensure!(!fixes.contains("FAILOVER") && !fixes.contains("alter system"), "{fixes}");
+        }
+        Ok(())
     }
 }
