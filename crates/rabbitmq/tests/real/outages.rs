@@ -6,6 +6,7 @@ use postrider_rabbitmq::{Endpoint, OutageKind, Publisher, inspect};
 use testenv::Scope;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::support::{assert_outage, down, ready, settings};
 
@@ -50,7 +51,8 @@ async fn a_wrong_scheme_or_port_is_named() -> Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let tls = listener.local_addr()?;
     // This is how RabbitMQ's TLS listener answers a protocol header.
-    let server = tokio::spawn(async move {
+    let mut server = JoinSet::new();
+    server.spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let _ = stream.read_u64().await;
             let _ = stream.write_all(TLS_ALERT).await;
@@ -65,7 +67,6 @@ async fn a_wrong_scheme_or_port_is_named() -> Result<()> {
             assert!(failure.contains(expected), "{url}: {failure}");
         }
     }
-    server.abort();
     for failure in failures(&scope.amqp_url_for("nobody", "wrong")).await? {
         assert!(failure.contains("403") && !failure.contains("default port"), "{failure}");
     }
