@@ -54,8 +54,8 @@ pub use backfill::{
 pub use failover::{adopt_slot, assess_slot, lock_recovery, timeline_history, unlock_recovery};
 pub use polling::dropped_schema::{dropped_polling_schema, remove_polling_comments};
 pub use polling::lease::check_captured_numbers;
+pub(crate) use proof::created::note_creation;
 pub(crate) use proof::obstacle_to_recording;
-pub(crate) use proof::taken_over::note_takeover;
 pub use proof::{SlotProof, prove_slot, record_skipped_events, require_no_repair};
 pub use wal::acknowledged::{next_xid, start_storing_positions, store_busy_position, store_position};
 pub(crate) use wal::create_slot::{create_slot, create_slot_sql};

@@ -157,8 +157,8 @@ pub(super) async fn ensure_slot(
     if !promoted {
         preflight::check(admin, target, None).await?;
     }
-    if must_record && !must_create && inspection.has_coverage {
-        source::note_takeover(admin, target.slot()).await?;
+    if must_create && inspection.has_coverage {
+        source::note_creation(admin, target.slot()).await?;
     }
     Ok(must_create)
 }

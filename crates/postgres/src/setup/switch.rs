@@ -167,6 +167,7 @@ async fn switch_to_slot(admin: &Admin, target: &RelayTarget, observer: &Admin) -
     preflight::record_slot(admin, Operation::Relay, target).await?;
     history.write(admin, slot).await?;
     preflight::coverage(admin, target, Mode::Record).await?;
+    source::note_creation(admin, slot).await?;
     Ok(preflight::inspect(admin, target).await?.check(target)?)
 }
 

@@ -10,8 +10,8 @@
 //! After a promotion, only a proof avoids a gap. Otherwise only evidence of skipping causes one, because a server that
 //! refuses the check would get a gap at every start.
 
+pub(super) mod created;
 mod decision;
-pub(super) mod taken_over;
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -99,9 +99,7 @@ pub async fn prove_slot(
             && has_unread_timeline(admin, target, inspection).await?,
         is_held: inspection.slot_holder().is_some(),
         is_new,
-        is_taken_over: is_new
-            && inspection.has_coverage
-            && taken_over::is_taken_over(admin, target.slot()).await?,
+        is_own: is_new && inspection.has_coverage && created::is_creation_noted(admin, target.slot()).await?,
     };
     let (mut step, mut snapshot, mut error) = (first_step(facts), Snapshot::Unknown, None);
     loop {

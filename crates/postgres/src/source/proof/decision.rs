@@ -23,8 +23,8 @@ pub(super) struct Facts {
     /// The slot still starts where it did when it was recorded. If that is where it was created, the creation has waited for the
     /// transactions that the snapshot misses.
     pub(super) is_new: bool,
-    /// Another program has created the slot, and may have moved it before it was recorded.
-    pub(super) is_taken_over: bool,
+    /// Postrider has noted that it created the slot. Any other slot may have been moved or copied before it was recorded.
+    pub(super) is_own: bool,
 }
 
 /// How far a peek reads.
@@ -70,7 +70,7 @@ pub(super) fn first_step(facts: Facts) -> Step {
         Facts { is_promoted: true, has_unread_timeline: true, .. } => Step::Unproven(Doubt::UnreadTimeline),
         Facts { is_promoted: true, .. } => Step::PeekPatiently(Extent::FirstRecord),
         Facts { is_held: true, .. } => Step::Unproven(Doubt::Held),
-        Facts { is_new: true, is_taken_over: false, .. } => Step::Proven,
+        Facts { is_new: true, is_own: true, .. } => Step::Proven,
         _ => Step::PeekBriefly(Extent::FirstRecord),
     }
 }

@@ -72,13 +72,13 @@ async fn a_slow_check_is_completed_and_a_new_slot_needs_none() -> Result<()> {
     let (_, stall_at) = tokio::try_join!(admin.expect(&["init"]), overlap)?;
     slow_down_peeks(&cluster, &stall_at).await?;
 
-    // A slot that was created by hand is not known to be new.
-    let created_at = cluster.env.text("select slot_lsn::text from postrider.relay").await?;
-    cluster.execute("update postrider.relay set slot_lsn = '0/1'").await?;
+    // A slot that was created by hand or by an earlier release has no note about its creation.
+    let note = cluster.env.text("select (coverage -> 'created')::text from postrider.relay").await?;
+    cluster.execute("update postrider.relay set coverage = coverage - 'created'").await?;
     let checked = admin.output(&["recover", "--dry-run"]).await?;
     ensure!(checked.stdout.contains("is healthy") && checked.stderr.contains(SLOW), "{checked}");
 
-    cluster.execute(&format!("update postrider.relay set slot_lsn = '{created_at}'")).await?;
+    cluster.execute(&format!("update postrider.relay set coverage['created'] = '{note}'")).await?;
     let relay = cluster.start_relay().await?;
     cluster.deliver(&relay).await?;
     let log = relay.log_text();
@@ -160,16 +160,30 @@ async fn an_internal_error_that_passes_loses_no_event() -> Result<()> {
     cluster.verify(0.into()).await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_init_takes_over_is_checked() -> Result<()> {
-    let mut cluster = Cluster::single("taken_over", PostgresOptions::default()).await?;
+/// Returns a cluster whose slot has no record and lacks its snapshot.
+async fn with_unrecorded_slot(name: &str) -> Result<Cluster> {
+    let mut cluster = Cluster::single(name, PostgresOptions::default()).await?;
     let mut relay = advance_during_a_transaction(&mut cluster).await?;
     cluster.kill_relay(&mut relay).await?;
     delete_snapshots(&cluster)?;
     cluster.write().await?;
     cluster.execute("commit prepared 'open'").await?;
     cluster.execute("delete from postrider.acknowledgement; delete from postrider.relay").await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_init_takes_over_is_checked() -> Result<()> {
+    let cluster = with_unrecorded_slot("taken_over").await?;
     cluster.admin().expect(&["slot", "create"]).await?;
+    cluster.program().run()?.wait_log("lacks its snapshot: recorded a gap", LIMIT).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slot_that_the_printed_sql_records_is_checked() -> Result<()> {
+    let cluster = with_unrecorded_slot("printed_record").await?;
+    let printed = cluster.admin().output(&["init", "--dry-run"]).await?;
+    cluster.execute(&printed.stdout).await?;
     cluster.program().run()?.wait_log("lacks its snapshot: recorded a gap", LIMIT).await.map(drop)
 }
 

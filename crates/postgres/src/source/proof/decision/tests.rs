@@ -11,9 +11,9 @@ const ENDS: [End; 6] =
 
 fn all_facts() -> impl Iterator<Item = Facts> {
     (0..64).map(|bits: u8| {
-        let [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over] =
+        let [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_own] =
             [0, 1, 2, 3, 4, 5].map(|bit| bits >> bit & 1 == 1);
-        Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over }
+        Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_own }
     })
 }
 
@@ -25,14 +25,13 @@ fn the_first_step_follows_the_table() {
         ("y n y - - -", Unproven(UnreadTimeline)),
         ("y n n - - -", PeekPatiently(FirstRecord)),
         ("n - - y - -", Unproven(Held)),
-        ("n - - n y n", Proven),
-        ("n - - n y y", PeekBriefly(FirstRecord)),
+        ("n - - n y y", Proven),
+        ("n - - n y n", PeekBriefly(FirstRecord)),
         ("n - - n n -", PeekBriefly(FirstRecord)),
     ];
     for facts in all_facts() {
-        let Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over } =
-            facts;
-        let values = [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_taken_over];
+        let Facts { is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_own } = facts;
+        let values = [is_promoted, is_synchronized, has_unread_timeline, is_held, is_new, is_own];
         let matches =
             |row: &str| row.split(' ').zip(values).all(|(cell, value)| cell == "-" || (cell == "y") == value);
         let expected: Vec<_> = table.iter().filter(|(row, _)| matches(row)).map(|(_, step)| *step).collect();
