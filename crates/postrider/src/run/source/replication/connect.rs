@@ -176,6 +176,7 @@ impl Replication {
 
     fn start_stream(&mut self, admin: Admin, inspection: Box<Inspection>, sends_backfill: bool) {
         self.memory.warn_if_synchronous(&inspection);
+        self.memory.decoding_failure.on_timeline(inspection.timeline);
         let opened_slot = SlotStart::of(&inspection);
         let (settings, watch) = (Arc::clone(&self.settings), self.watch.clone());
         // A backfill does not read the stream.

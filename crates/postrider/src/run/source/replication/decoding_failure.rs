@@ -7,6 +7,8 @@ use postrider_relay::{Frame, Lsn};
 /// Outlives the sessions, each of which reads again from the acknowledged position.
 #[derive(Default)]
 pub(super) struct DecodingFailure {
+    /// The timeline to which the positions belong.
+    timeline: Option<i32>,
     /// The latest position that the server has sent.
     received: Lsn,
     /// That position at the first failure, until the server has sent a later one.
@@ -16,6 +18,14 @@ pub(super) struct DecodingFailure {
 }
 
 impl DecodingFailure {
+    /// Forgets the failure after a promotion, because the new primary may have less WAL than the position of the failure.
+    pub(super) fn on_timeline(&mut self, timeline: Option<i32>) {
+        if self.timeline.is_some() && self.timeline != timeline {
+            *self = Self::default();
+        }
+        self.timeline = timeline;
+    }
+
     pub(super) fn on_frame(&mut self, frame: &Frame) {
         if let Frame::Keepalive { wal_end: lsn, .. } | Frame::Commit { end_lsn: lsn, .. } = *frame {
             self.received = lsn;
@@ -66,5 +76,27 @@ mod tests {
             }
             assert_eq!(failure.repeated().is_some(), is_repeated, "{steps}");
         }
+    }
+
+    #[test]
+    fn a_failure_is_forgotten_when_the_timeline_changes() {
+        let keepalive = |lsn| Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false };
+        let mut failure = DecodingFailure::default();
+        for _ in 0..2 {
+            failure.on_timeline(Some(1));
+            failure.on_frame(&keepalive(9));
+            failure.on_error(Lsn(1), "an internal error".to_owned());
+        }
+        failure.on_timeline(Some(1));
+        assert!(failure.repeated().is_some());
+        failure.on_timeline(Some(2));
+        assert_eq!(failure.repeated(), None);
+
+        // A failure on the new timeline does not inherit the old position.
+        for _ in 0..2 {
+            failure.on_error(Lsn(1), "an internal error".to_owned());
+        }
+        failure.on_frame(&keepalive(2));
+        assert_eq!(failure.repeated(), None);
     }
 }
