@@ -41,20 +41,26 @@ pub(crate) struct Health {
     pub(crate) ready: Result<(), NotReady>,
     /// An explanation of `ready` for operators; empty when the relay is ready.
     pub(crate) detail: String,
-    /// The state machine's figures; `None` before the first update.
+    /// The state machine's figures, with a lag that includes the source's; `None` before the first update.
     pub(crate) relay: Option<Snapshot>,
     /// The slot's figures; `None` before the first check, and on a standby.
     pub(crate) slot: Option<SlotFigures>,
 }
 
 impl Health {
-    /// Time since the oldest outstanding transaction committed; `None` while the relay is not streaming.
+    /// How long the oldest event has waited that is outstanding or may be unread; `None` while the relay is not streaming.
     pub(crate) fn lag(&self, source: Source) -> Option<Duration> {
         let relay = self.relay.as_ref()?;
         let streams = !matches!(self.ready, Err(NotReady::Starting | NotReady::Standby | NotReady::Postgres));
         // Pending events count even if they cannot be read yet.
         let pending = source.pending().map(Pending::oldest);
-        relay.lag.max(pending).or_else(|| streams.then_some(Duration::ZERO))
+        let is_known = streams || relay.oldest.is_some() || pending.is_some();
+        is_known.then(|| relay.lag.max(pending).unwrap_or_default())
+    }
+
+    /// The lag for a gauge, which cannot be unknown. While the relay is not streaming, this is an upper bound.
+    pub(crate) fn lag_or_bound(&self, source: Source) -> Duration {
+        self.lag(source).or_else(|| self.relay.as_ref()?.lag).unwrap_or_default()
     }
 
     /// The slot's figures, unless the relay polls and therefore has no replication slot.

@@ -229,7 +229,7 @@ impl Metrics {
             self.set_gauge(&UNREPORTED_EVENTS, &[], float(relay.unreported_events));
             self.set_gauge(&QUARANTINE_EVENTS, &[], float(relay.quarantine_events));
         }
-        self.set_gauge(&LAG_SECONDS, &[], health.lag(source).unwrap_or_default().as_secs_f64());
+        self.set_gauge(&LAG_SECONDS, &[], health.lag_or_bound(source).as_secs_f64());
         self.set_gauge(&GAPS, &[], float(health.slot.as_ref().map_or(0, |slot| slot.gaps)));
         self.update_unread_tables(health.slot.as_ref().map_or(&[], |slot| &slot.unread_tables));
         self.update_wal(health.wal(source));

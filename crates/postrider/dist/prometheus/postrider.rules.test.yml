@@ -234,6 +234,10 @@ tests:
       # A relay catches up quickly after a restart.
       - {series: 'postrider_lag_seconds{slot="restarted"}', values: "0x15 900 400 0x28"}
       - {series: 'postrider_oldest_unconfirmed_seconds{slot="restarted"}', values: "0x15 1 1 0x28"}
+      # The lag grows while PostgreSQL is unreachable, for which there is another alert.
+      - {series: 'postrider_lag_seconds{slot="unreachable"}', values: "0+30x45"}
+      - {series: 'postrider_oldest_unconfirmed_seconds{slot="unreachable"}', values: "0x45"}
+      - {series: 'postrider_ready{slot="unreachable", reason="postgres"}', values: "1x45"}
       # Timers and retries from the quarantine count in neither gauge, as if the database were idle.
       - {series: 'postrider_lag_seconds{slot="idle"}', values: "0x45"}
       - {series: 'postrider_oldest_unconfirmed_seconds{slot="idle"}', values: "0x45"}
@@ -245,7 +249,7 @@ tests:
           - exp_labels: {severity: warning, slot: s}
             exp_annotations:
               summary: "The relay of slot s is 1m 26s behind the commits"
-              description: "The relay is working through a backlog, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
+              description: "The relay has a backlog or the server sends slowly, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
               runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrelaybehind
       - {alertname: PostriderRelayBehind, eval_time: 15m, exp_alerts: []}
 

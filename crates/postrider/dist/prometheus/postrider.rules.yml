@@ -178,14 +178,15 @@ groups:
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postridereventslate
 
       # The difference is the time that an event has waited before the relay read it. PostriderEventsLate covers the time after
-      # that. The ranges bridge the moments in which a relay that is behind has nothing in flight. The last term ignores an event
-      # that stays the oldest one, because it is stuck and was read again after a restart.
+      # that. The ranges bridge short dips. The first "unless" ignores an event that stays the oldest one, because it is stuck and
+      # was read again after a restart. The second leaves a relay that cannot read at all to PostriderNotProgressing.
       - alert: PostriderRelayBehind
         expr: |
           max by (cluster, namespace, job, database, slot) (
             (
               max_over_time(postrider_lag_seconds[1m]) - max_over_time(postrider_oldest_unconfirmed_seconds[1m]) > 60
                 unless postrider_oldest_unconfirmed_seconds - postrider_oldest_unconfirmed_seconds offset 1m > 45
+                unless ignoring (reason) min_over_time(postrider_ready{reason=~"starting|postgres"}[1m]) == 1
             ) * on (cluster, namespace, job, instance, slot) group_left (database) relay:postrider_info:group
           )
         for: 3m
@@ -193,7 +194,7 @@ groups:
           severity: warning
         annotations:
           summary: "The relay of slot {{ $labels.slot }}{{ with $labels.database }} in {{ . }}{{ end }} is {{ $value | humanizeDuration }} behind the commits"
-          description: "The relay is working through a backlog, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
+          description: "The relay has a backlog or the server sends slowly, so consumers receive every event late. Check whether postrider_lag_seconds is falling."
           runbook_url: file:///usr/share/doc/postrider/docs/runbook.md#postriderrelaybehind
 
       - alert: PostriderPollingBehind

@@ -56,8 +56,8 @@ pub(crate) struct Status {
     pub(crate) unmarked: Option<Unmarked>,
     pub(crate) lsn: Positions,
     pub(crate) slot_bytes: Distances,
-    /// Seconds since the oldest outstanding transaction committed, which compares the clocks of two machines.
-    /// It is 0 if nothing is outstanding, and null while the relay is not streaming.
+    /// Seconds that the oldest event has waited, in the relay or before it. It is 0 if the relay has caught up, and null while
+    /// the relay is not streaming.
     pub(crate) lag_s: Option<f64>,
     /// The number of open gaps, or null before the first check.
     pub(crate) gaps: Option<u64>,

@@ -86,7 +86,7 @@ declare_metrics! {
     LAG_SECONDS = gauge(
         "postrider_lag_seconds",
         &[],
-        "Time since the commit of the oldest outstanding or pending event, as in status; 0 when there is none.",
+        "How far delivery is behind the commits, in the server, the network or the relay; 0 when the relay has caught up, and on a standby.",
     );
     UNREPORTED_EVENTS = gauge(
         "postrider_unreported_events",

@@ -97,6 +97,8 @@ struct Settings {
 struct LastKnown {
     source_identity: String,
     slot: Option<SlotFigures>,
+    /// The lag, and when it was measured. A standby has none.
+    lag: Option<(Duration, Instant)>,
     /// The error of the last quarantine task, if it failed.
     quarantine_error: Option<String>,
 }

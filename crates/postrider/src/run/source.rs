@@ -84,6 +84,11 @@ pub(crate) trait EventSource {
         None
     }
 
+    /// How long the server has had data that the session has not read. Polling reports its pending events instead.
+    fn lag(&self) -> Option<Duration> {
+        None
+    }
+
     /// Since when the session's checks have found a synchronous standby missing, and a description of that.
     fn missing_standby(&self) -> Option<&(Instant, String)> {
         None

@@ -41,7 +41,7 @@ const ROWS: &[(&str, &[Panel])] = &[
             ),
             Panel("Commit-to-confirm latency", Unit::Seconds, &["postrider_delivery_seconds"]),
             Panel(
-                "Age of the oldest outstanding event",
+                "Lag and oldest outstanding event",
                 Unit::Seconds,
                 &["postrider_lag_seconds", "postrider_oldest_unconfirmed_seconds"],
             ),

@@ -12,6 +12,9 @@ use crate::http::status::{self, Status};
 use crate::output::color::{self, title};
 use crate::output::table::{self, escape, escape_lines, or_dash};
 
+/// A healthy relay often has a lag below this number of seconds.
+const NOTABLE_LAG_S: f64 = 1.0;
+
 /// Formats one property per line. `name` is the configured slot.
 pub(super) fn page(report: &Report, name: &str) -> String {
     let bytes = |count: Option<u64>| count.map_or_else(|| "unknown".to_owned(), table::bytes);
@@ -150,6 +153,9 @@ fn relay_lines(relay: &Status) -> Vec<(&'static str, String)> {
     }
     lines.extend(relay.failing.iter().flat_map(failing_lines));
     lines.extend(relay.broker.clone().map(|broker| ("broker", broker)));
+    if let Some(lag) = relay.lag_s.filter(|lag| *lag >= NOTABLE_LAG_S) {
+        lines.push(("delay", format!("{lag:.1} s behind the commits")));
+    }
     if let Some(outstanding) = &relay.outstanding {
         let oldest =
             outstanding.oldest_s.map_or_else(String::new, |age| format!(", the oldest for {age:.1} s"));

@@ -8,7 +8,8 @@ use tracing::warn;
 
 use super::{MainLoop, SessionState};
 use crate::health::{
-    Health, LimitingAggregate, NotReady, Paused, Scheduled, Spilled, Unacknowledged, Undelivered, Waiting,
+    Health, LimitingAggregate, NotReady, Paused, Pending, Scheduled, Spilled, Unacknowledged, Undelivered,
+    Waiting,
 };
 use crate::run::log_messages;
 use crate::run::source::{EventSource, NoSession};
@@ -27,7 +28,8 @@ impl<S: EventSource> MainLoop<S> {
         if self.last_health.is_some_and(|(at, _)| now < at + PUBLISH_INTERVAL_MIN) {
             return;
         }
-        let snapshot = self.relay.snapshot(self.now());
+        let mut snapshot = self.relay.snapshot(self.now());
+        snapshot.lag = self.measure_lag(now, snapshot.lag);
         if let Some(events) = self.maintenance.filter_watch.observe(now, &snapshot) {
             warn!(events, "outbox.only has ignored every event so far; check it with postrider preview");
         }
@@ -87,6 +89,21 @@ impl<S: EventSource> MainLoop<S> {
         let (relay, slot) = (Some(self.relay.snapshot(self.now())), self.last_known.slot.clone());
         let ready = Err(NotReady::Draining);
         self.health_state.publish(Health { ready, detail: detail.to_owned(), relay, slot });
+    }
+
+    /// Combines the lag of the outstanding events with that of the source. Without a session, nothing shows that the relay
+    /// has caught up, so the last lag keeps growing.
+    fn measure_lag(&mut self, now: Instant, outstanding: Option<Duration>) -> Option<Duration> {
+        if self.is_standby() {
+            self.last_known.lag = None;
+        } else if self.session.is_open() {
+            let pending = self.health_state.source().pending().map(Pending::oldest);
+            let lag = outstanding.max(self.source.lag()).max(pending);
+            self.last_known.lag = Some((lag.unwrap_or_default(), now));
+        } else {
+            self.last_known.lag.get_or_insert((Duration::ZERO, now));
+        }
+        self.last_known.lag.map(|(lag, measured_at)| lag + now.duration_since(measured_at))
     }
 
     fn waiting(&mut self) -> Waiting {

@@ -171,6 +171,10 @@ impl EventSource for RecordedSource {
         current!(self.not_ready())
     }
 
+    fn lag(&self) -> Option<Duration> {
+        current!(self.lag())
+    }
+
     fn missing_standby(&self) -> Option<&(Instant, String)> {
         self.missing_standby.as_ref()
     }

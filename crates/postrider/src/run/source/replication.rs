@@ -16,6 +16,7 @@ mod check_state;
 mod connect;
 mod decoding_failure;
 mod fallback;
+mod lag;
 mod memory;
 mod phase;
 mod protocol_choice;
@@ -24,7 +25,7 @@ mod stall;
 mod unsendable;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
 use postrider_postgres::internal::preflight::tables::Listed;
@@ -282,6 +283,10 @@ impl EventSource for Replication {
         let problem =
             self.settings.server.stray_address().or_else(|| self.memory.decoding_failure.repeated());
         problem.map(|problem| (NotReady::Postgres, problem)).or_else(|| session.not_ready())
+    }
+
+    fn lag(&self) -> Option<Duration> {
+        Some(self.state.session()?.lag.at(Instant::now(), SystemTime::now()))
     }
 
     async fn close(self, last: Option<Watermark>, limit: Duration) -> Option<Lsn> {

@@ -1,4 +1,4 @@
-//! `postrider_lag_seconds` counts from an event's commit, and ignores events that are old on purpose.
+//! `postrider_lag_seconds` counts from an event's commit wherever it waits, and ignores events that are old on purpose.
 
 use std::time::{Duration, Instant};
 
@@ -45,5 +45,48 @@ async fn only_a_backlog_counts_as_lag() -> Result<()> {
     relay.wait_metric(IN_FLIGHT, &[], 1.0).await?;
     assert!(relay.metric(LAG).await? <= replayed.elapsed().as_secs_f64());
     link.resume();
+    relay.expect_drain().await
+}
+
+/// Returns once the lag is at least `seconds` while nothing is in flight.
+async fn wait_for_lag_before_the_relay(relay: &RelayProcess, seconds: f64) -> Result<()> {
+    eventually("a lag without an event in flight", LIMIT, async || {
+        let metrics = relay.metrics().await?;
+        Ok((metrics.sum(LAG, &[])? >= seconds && metrics.sum(IN_FLIGHT, &[])? < 1.0).then_some(()))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_slow_or_unreachable_server_counts_as_lag() -> Result<()> {
+    let mut env = TestEnv::new("slow_server").await?;
+    let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+    env.set("postgres.url", &link.through(&env.relay_url()));
+    let mut relay = env.start_relay().await?;
+    relay.wait_metric(LAG, &[], 0.0).await?;
+
+    // Each event takes a second to arrive, and is then confirmed at once.
+    link.rate(Some(100_000));
+    env.execute(
+        "do $$ begin for n in 1..100 loop
+           insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+           values ('order', n::text, 'placed', to_jsonb(repeat('x', 100000)));
+           commit;
+         end loop; end $$",
+    )
+    .await?;
+    wait_for_lag_before_the_relay(&relay, 2.0).await?;
+    let status =
+        env.admin.clone().set("http.listen", relay.http_address().await?).output(&["status"]).await?;
+    assert!(status.stdout.contains(" s behind the commits"), "{status}");
+    link.rate(None);
+    relay.wait_metric(LAG, &[], 0.0).await?;
+
+    link.refuse().await?;
+    link.cut().await?;
+    wait_for_lag_before_the_relay(&relay, 0.5).await?;
+    assert!(relay.status().await?["lag_s"].is_null());
+    link.accept().await?;
+    relay.wait_metric(LAG, &[], 0.0).await?;
     relay.expect_drain().await
 }

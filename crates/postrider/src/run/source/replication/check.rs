@@ -1,7 +1,7 @@
 //! Periodic checks of the slot and the publication, which decide whether the session may continue.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 use postrider_postgres::internal::{preflight, source};
 use postrider_postgres::{Error, Inspection, Reason};
@@ -127,7 +127,11 @@ impl SlotSession {
         }
         if let Ok(inspection) = &result.inspection {
             self.stall.on_checked(inspection, result.is_busy);
+            let slot_position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
+            self.lag.on_checked(Instant::now(), inspection.wal_lsn, slot_position.unwrap_or_default());
             memory.on_checked(inspection);
+        } else {
+            self.lag.on_check_failed(SystemTime::now());
         }
         let acknowledged = memory.delivered_lsn();
         let reads_added_tables = self.target.tables() != self.settings.target.tables();

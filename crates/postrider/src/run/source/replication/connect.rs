@@ -1,7 +1,7 @@
 //! Starts a replication session: runs the recovery loop, then takes the slot if that is its last step.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use postrider_postgres::internal::preflight::tables::{self, Unlisted};
 use postrider_postgres::internal::source::Protocol;
@@ -13,6 +13,7 @@ use tracing::info;
 
 use super::acknowledge::Acknowledger;
 use super::check_state::CheckState;
+use super::lag::StreamLag;
 use super::phase::{Phase, Reading};
 use super::session::SlotSession;
 use super::stall::StallDetector;
@@ -259,6 +260,7 @@ async fn open_session(
         last_frame_at: Instant::now(),
         superseded: Box::pin(admin.wait_until_superseded()),
         stall: StallDetector::default(),
+        lag: StreamLag::new(SystemTime::now()),
     });
     Ok(Connected { session, description, start, inspection })
 }

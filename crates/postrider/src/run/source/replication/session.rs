@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::Settings;
 use super::check_state::CheckState;
+use super::lag::StreamLag;
 use super::memory::Memory;
 use super::phase::{Phase, Reading, Wakeup, wait_for_stream};
 use super::stall::StallDetector;
@@ -55,6 +56,7 @@ pub(super) struct SlotSession {
     /// Completes when another server has been promoted.
     pub(super) superseded: BoxFuture<'static, String>,
     pub(super) stall: StallDetector,
+    pub(super) lag: StreamLag,
 }
 
 /// Why a session cannot continue.
@@ -139,6 +141,7 @@ impl SlotSession {
 
     fn on_frame(&mut self, memory: &mut Memory, frame: &Frame) {
         self.stall.on_frame(frame);
+        self.lag.on_frame(frame);
         memory.decoding_failure.on_frame(frame);
     }
 

@@ -6,7 +6,7 @@ use postrider_postgres::{Inspection, StandbyFacts};
 use postrider_relay::{Frame, Lsn};
 
 /// PostgreSQL's default WAL page size.
-const WAL_PAGE_BYTES: u64 = 8192;
+pub(super) const WAL_PAGE_BYTES: u64 = 8192;
 /// How long something that was sent may take to arrive if `wal_sender_timeout` is off.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
