@@ -17,13 +17,15 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 /// Each minute in the rules is replaced with this many seconds.
 const MINUTE_S: u64 = 2;
 /// Thresholds that would take too long or too much disk space to reach, with their replacements.
-const THRESHOLDS: [(&str, &str); 8] = [
+const THRESHOLDS: [(&str, &str); 10] = [
     ("attempt_seconds) > 900", "attempt_seconds) > 10"),
     ("overdue_seconds) > 600", "overdue_seconds) > 5"),
     ("postrider_oldest_spilled_seconds > 900", "postrider_oldest_spilled_seconds > 10"),
     ("postrider_scheduled_late_seconds > 60", "postrider_scheduled_late_seconds > 5"),
     ("postrider_oldest_pending_seconds > 300", "postrider_oldest_pending_seconds > 10"),
     ("postrider_oldest_unconfirmed_seconds > 300", "postrider_oldest_unconfirmed_seconds > 10"),
+    ("unconfirmed_seconds[2s]) > 60", "unconfirmed_seconds[2s]) > 10"),
+    ("offset 2s > 45", "offset 2s > 1.5"),
     ("postrider_canary_age_seconds > 180", "postrider_canary_age_seconds > 8"),
     ("postrider_slot_retained_bytes > 10737418240", "postrider_slot_retained_bytes > 50331648"),
 ];

@@ -2,7 +2,7 @@
 //! resolves.
 //!
 //! Two relays share a slot under load, and Prometheus evaluates the rules with each minute scaled to two
-//! seconds. Normal operation and a relay takeover must not fire any alert.
+//! seconds. Rare events, normal operation and a relay takeover must not fire any alert.
 
 mod consumer;
 mod fault;
@@ -23,11 +23,13 @@ use fixture::Fixture;
 const LIMIT: Duration = Duration::from_secs(180);
 /// The fault-free period before and after the takeover. It corresponds to ten minutes in the rules.
 const QUIET_PERIOD: Duration = Duration::from_secs(20);
+/// The time between two rare events. It is not scaled, so that it exceeds the threshold for the lag.
+const RARE_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause between two writes to the busy table.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 /// The alerts for which this command has no fault. promtool tests all of them.
-const TESTED_ELSEWHERE: [&str; 5] = [
-    // The relay catches up too quickly. The tests of monitoring check its gauge.
-    "PostriderRelayBehind",
+const TESTED_ELSEWHERE: [&str; 4] = [
     // It takes two hosts to have two databases with one address.
     "PostriderDeploymentAmbiguous",
     // The conformance suite raises it with each consumer loop.
@@ -59,6 +61,10 @@ async fn run_faults(fixture: &mut Fixture) -> Result<()> {
     for number in 0..2 {
         fixture.prometheus.wait_read(number, LIMIT).await?;
     }
+    let raised = watch_rare_events(fixture).await?;
+    println!("{:<58} {:>7} {:>7}  {}", "none; one event a minute beside a busy table", "", "", list(&raised));
+    ensure!(raised.is_empty(), "verify that no alert fires while events are rare");
+    fixture.start_load().await?;
     let mut raised = watch(fixture, QUIET_PERIOD).await?;
     fixture.kill_active_relay().await?;
     raised.extend(watch(fixture, QUIET_PERIOD).await?);
@@ -90,6 +96,23 @@ async fn run_faults(fixture: &mut Fixture) -> Result<()> {
         println!("{:<58} {raised:>7} {silent:>7}  {}", fault.description(), list(&seen));
     }
     Ok(())
+}
+
+/// Collects the alerts that fire around two events, while another table is written all the time.
+async fn watch_rare_events(fixture: &Fixture) -> Result<BTreeSet<String>> {
+    let sql = fixture.env.sql().await?;
+    sql.batch_execute("create table busy (n integer)").await?;
+    let mut raised = BTreeSet::new();
+    for pause in [RARE_EVENT_INTERVAL, QUIET_PERIOD] {
+        sql.batch_execute("select postrider.emit('order', 'rare', 'placed', '{}')").await?;
+        let written = Instant::now();
+        while written.elapsed() < pause {
+            sql.batch_execute("insert into busy select generate_series(1, 100)").await?;
+            raised.extend(fixture.prometheus.alerts().await?);
+            sleep(BUSY_INTERVAL).await;
+        }
+    }
+    Ok(raised)
 }
 
 /// Collects the alerts that fire during `time`.

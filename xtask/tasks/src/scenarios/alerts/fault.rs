@@ -20,6 +20,7 @@ pub(super) enum Fault {
     NoStandby,
     NoRelay,
     FrozenWalsender,
+    SlowServer,
     Gap,
     StalledDeployment,
     LostSlot,
@@ -33,6 +34,14 @@ pub(super) enum Fault {
 const EVENTS_FOR_A_FULL_QUEUE: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload, exchange, routing_key)
     select 'full', n::text, 'placed', '{}', '', 'full' from generate_series(1, 5) n";
+/// Events that take half a second each at [`SLOW_BYTES_PER_SECOND`]. The relay has nothing in flight between two of them.
+const LARGE_EVENTS: &str = "
+    do $$ begin for n in 1..200 loop
+        insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
+        values ('large', n::text, 'placed', to_jsonb(repeat('x', 50000)));
+        commit;
+    end loop; end $$";
+const SLOW_BYTES_PER_SECOND: u32 = 100_000;
 /// Events that make the consumer's handler fail.
 const BAD_EVENTS: &str = "
     insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -48,7 +57,7 @@ const KEEP: &str = "96MB";
 const FILL_A_SEGMENT: &str = "select pg_logical_emit_message(false, 'fill', 'x'); select pg_switch_wal()";
 
 impl Fault {
-    pub(super) const ALL: [Fault; 15] = [
+    pub(super) const ALL: [Fault; 16] = [
         Fault::FullQueue,
         Fault::Spilling,
         Fault::BrokerStopped,
@@ -57,6 +66,7 @@ impl Fault {
         Fault::NoStandby,
         Fault::NoRelay,
         Fault::FrozenWalsender,
+        Fault::SlowServer,
         Fault::Gap,
         Fault::StalledDeployment,
         Fault::LostSlot,
@@ -77,6 +87,7 @@ impl Fault {
             Fault::NoStandby => "the standby relay is killed",
             Fault::NoRelay => "both relays are killed",
             Fault::FrozenWalsender => "the walsender is frozen",
+            Fault::SlowServer => "the server sends two events a second",
             Fault::Gap => "the outbox leaves the publication and rejoins it",
             Fault::StalledDeployment => "init adds a table with other settings, and no relay follows",
             Fault::LostSlot => "the slot is dropped, with recover.auto on",
@@ -108,6 +119,7 @@ impl Fault {
             Fault::NoStandby => &["PostriderStandbyMissing"],
             Fault::NoRelay => &["PostriderAbsent"],
             Fault::FrozenWalsender => &["PostriderStreamStalled"],
+            Fault::SlowServer => &["PostriderRelayBehind"],
             Fault::Gap => &["PostriderGap"],
             Fault::StalledDeployment => &["PostriderTableNotRead"],
             Fault::LostSlot => &["PostriderRecovered"],
@@ -158,6 +170,10 @@ impl Fault {
             Fault::NoStandby => fixture.relays.pop().context("find the standby")?.1.kill().await,
             Fault::NoRelay => fixture.kill_relays().await,
             Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGSTOP).await,
+            Fault::SlowServer => {
+                fixture.link.rate(Some(SLOW_BYTES_PER_SECOND));
+                Ok(env.sql().await?.batch_execute(LARGE_EVENTS).await?)
+            }
             Fault::Gap => {
                 let alter = format!("alter publication {}", env.name());
                 let rejoin =
@@ -230,6 +246,10 @@ impl Fault {
             }
             Fault::NoStandby | Fault::NoRelay => fixture.start().await,
             Fault::FrozenWalsender => signal_walsender(fixture, Signal::SIGCONT).await,
+            Fault::SlowServer => {
+                fixture.link.rate(None);
+                Ok(())
+            }
             Fault::Gap => with_relays_stopped(fixture, &["recover"]).await,
             Fault::StalledDeployment => env.admin.expect(&["init"]).await.map(drop),
             Fault::LostSlot | Fault::Replay => Ok(()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use testenv::relay::Relay;
 use testenv::writer::{Load, Writer};
-use testenv::{Pair, PostgresOptions, Prometheus, RabbitMqOptions, TestEnv};
+use testenv::{Link, Pair, PostgresOptions, Prometheus, Protocol, RabbitMqOptions, TestEnv};
 
 use super::RULES;
 use super::consumer::Watched;
@@ -24,7 +24,9 @@ pub(super) struct Fixture {
     pub(super) consumer: Option<Watched>,
     pub(super) example: PathBuf,
     pub(super) root: PathBuf,
-    _writer: Writer,
+    writer: Option<Writer>,
+    /// The relays' way to PostgreSQL.
+    pub(super) link: Link,
     // Dropped last, after the clients of these servers.
     pub(super) pair: Pair,
 }
@@ -37,8 +39,10 @@ impl Fixture {
         let options = PostgresOptions { fsync: false, settings, ..PostgresOptions::default() };
         let pair = Pair::start(options, RabbitMqOptions::default()).await?;
         let mut env = TestEnv::new(pair.scope("alerts").await?, binary).await?;
+        let link = Link::start(env.scope.addresses().postgres_port, Protocol::Postgres)?;
+        let url = link.through(&env.relay_url());
         for (key, value) in [
-            ("canary.every_s", "1"),
+            ("postgres.url", url.as_str()),
             ("http.stalled_after_ms", "10000"),
             ("retry.attempts", "2"),
             ("retry.max_ms", "1000"),
@@ -46,19 +50,27 @@ impl Fixture {
         ] {
             env.program = env.program.set(key, value);
         }
-        let load = Load { transactions_per_second: Some(20.0), ..Load::default() };
         let mut fixture = Self {
             prometheus: Prometheus::start(&root.join(RULES), TARGETS).await?,
             relays: Vec::new(),
             consumer: None,
             example: example.to_owned(),
             root: root.to_owned(),
-            _writer: env.write(&load),
+            writer: None,
+            link,
             env,
             pair,
         };
         fixture.start().await?;
         Ok(fixture)
+    }
+
+    /// Starts the writer, and replaces both relays with ones that send a canary.
+    pub(super) async fn start_load(&mut self) -> Result<()> {
+        self.writer = Some(self.env.write(&Load { transactions_per_second: Some(20.0), ..Load::default() }));
+        self.env.program = self.env.program.clone().set("canary.every_s", "1");
+        self.kill_active_relay().await?;
+        self.kill_active_relay().await
     }
 
     /// Starts relays until one is active and one is on standby.
