@@ -110,7 +110,7 @@ mod tests {
                 Check(wal_end) => lag.on_checked(now, Lsn(wal_end), Lsn(10)),
                 FailedCheck => lag.on_check_failed(wall_clock),
                 Keepalive(lsn) => {
-                    lag.on_frame(&Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false })
+                    lag.on_frame(&Frame::Keepalive { wal_end: Lsn(lsn), reply_requested: false });
                 }
                 Begin(lsn, at) => {
                     lag.on_frame(&Frame::Begin { commit_lsn: Lsn(lsn), committed_us: at * 1_000_000 });
