@@ -31,7 +31,6 @@ pub(crate) use replay::Replay;
 pub(crate) use tail::{Status, Tail};
 pub(crate) use time::Time;
 
-use crate::config::Config;
 use crate::output::color::Color;
 
 /// Publishes events from a PostgreSQL outbox table to RabbitMQ
@@ -237,11 +236,8 @@ pub(crate) struct SlotCreation {
 }
 
 impl SlotCreation {
-    pub(crate) fn options(self, config: &Config) -> SlotOptions {
-        SlotOptions {
-            wait: Duration::from_secs(self.wait),
-            failover: config.recover.failover && !self.no_failover,
-        }
+    pub(crate) fn options(self) -> SlotOptions {
+        SlotOptions { wait: Duration::from_secs(self.wait), failover: !self.no_failover }
     }
 }
 

@@ -57,7 +57,7 @@ pub(crate) async fn init(config: &Config, init: &Init) -> anyhow::Result<ExitCod
     super::check_configuration(&admin, &target, Intent::SetUp).await?;
     let plan = Box::pin(plan(config, init, &admin, &target)).await?;
     if init.dry_run {
-        dry_run(config, &admin, &target, init, &plan).await?;
+        dry_run(&admin, &target, init, &plan).await?;
         return Ok(ExitCode::SUCCESS);
     }
     if plan.backfill.is_some() {
@@ -140,8 +140,7 @@ async fn install(
         _ if plan.change == Change::SwitchSource => switch(config, init, admin, target, source).await?,
         Source::Polling => setup::init_polling(admin, target, backfill, on_progress).await?,
         Source::Wal => {
-            setup::init_with_backfill(admin, target, init.creation.options(config), backfill, on_progress)
-                .await?;
+            setup::init_with_backfill(admin, target, init.creation.options(), backfill, on_progress).await?;
         }
     }
     summary.print_schema();
@@ -335,13 +334,7 @@ async fn handle_existing_rows(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn dry_run(
-    config: &Config,
-    admin: &Admin,
-    target: &RelayTarget,
-    init: &Init,
-    plan: &Plan,
-) -> anyhow::Result<()> {
+async fn dry_run(admin: &Admin, target: &RelayTarget, init: &Init, plan: &Plan) -> anyhow::Result<()> {
     if plan.change == Change::SwitchSource {
         return print(
             "-- the source would be switched, which pauses writers for a few seconds; it has no SQL script\n",
@@ -349,7 +342,7 @@ async fn dry_run(
     }
     let source = plan.source;
     print_plan(&match source {
-        Source::Wal => setup::init_plan(admin, target, init.creation.options(config)).await?,
+        Source::Wal => setup::init_plan(admin, target, init.creation.options()).await?,
         Source::Polling => setup::polling_plan(admin, target).await?,
     })?;
     if init.roles {

@@ -37,7 +37,7 @@ pub(crate) async fn slot(config: &Config, command: &cli::Slot) -> anyhow::Result
     match command {
         cli::Slot::List(output) => list(&connect(config).await?, output.json).await,
         cli::Slot::Create { name: wanted, creation, output } => {
-            create(config, &name(wanted), creation.options(config), output.json).await
+            create(config, &name(wanted), creation.options(), output.json).await
         }
         cli::Slot::Forget { name: wanted, yes } => {
             forget(&connect_for(wanted).await?, &name(wanted), *yes).await

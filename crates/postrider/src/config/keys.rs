@@ -533,7 +533,8 @@ const RECOVER: &[Key] = &[
         "failover",
         Bool,
         Is("true"),
-        "Whether a new slot gets the failover flag (PostgreSQL 17 and later). Turn it off if Patroni copies the slot.",
+        "Whether a slot recreated by `recover.auto` is a failover slot (PostgreSQL 17 and later), and whether `doctor` expects one. \
+         Turn it off if Patroni copies the slot.",
     ),
 ];
 

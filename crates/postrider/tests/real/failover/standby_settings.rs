@@ -118,7 +118,9 @@ mod extended {
 
         // The setting alone silences nothing while the standby has no copy.
         admin.expect(&["slot", "drop", "--yes"]).await?;
-        admin.expect(&["slot", "create"]).await?;
+        let report = admin.output(&["doctor"]).await?;
+        ensure!(report.stdout.contains("postrider recover --no-failover"), "{report}");
+        admin.expect(&["slot", "create", "--no-failover"]).await?;
         wait_findings(&one_host, &["PR-047", "PR-052"]).await?;
 
         // `synchronized_standby_slots` does not apply to this slot, and `sync_replication_slots` leaves its copy alone.
