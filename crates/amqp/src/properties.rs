@@ -29,7 +29,7 @@ const PROPERTIES: [(&str, u8); 14] = [
     ("cluster_id", b's'),
 ];
 
-/// How many levels of tables and arrays a header may have. lapin's parser is recursive, and overflows its stack at about 800.
+/// How many levels of tables and arrays a header may have. lapin's parser is recursive, and overflows its stack at a few hundred.
 #[doc(hidden)]
 pub const DEPTH_MAX: u8 = 100;
 
