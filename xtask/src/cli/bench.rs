@@ -18,8 +18,9 @@ pub struct BenchArgs {
     /// Round-trip times to the broker in milliseconds, such as 0,2,20
     #[arg(long, default_value = "0", value_name = "MS", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(..=500))]
     pub rtt: Vec<u32>,
-    /// Compare the polling source with the WAL source instead; memory is measured with ten times the events
-    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "only", "against"])]
+    /// Compare the polling source with the WAL source instead; --only takes `cost`, which writes a tenth of the events, or `delivery`,
+    /// which measures memory with ten times the events
+    #[arg(long, conflicts_with_all = ["all", "skew", "rtt", "against"])]
     pub polling: bool,
     /// Measure other events behind this many spilled or scheduled ones instead, such as 100000,1000000
     #[arg(long, value_name = "N", value_delimiter = ',', conflicts_with_all = ["all", "skew", "polling", "against"], value_parser = clap::value_parser!(u32).range(1000..))]

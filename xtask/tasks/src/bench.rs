@@ -8,6 +8,7 @@ mod child;
 mod compare;
 mod depth;
 mod env;
+mod event_cost;
 pub(crate) mod http_load;
 mod idle;
 mod pace;
@@ -63,9 +64,7 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
         return throughput::compare_traces(&env, &Case::new(events), runs).await;
     }
     if arguments.polling {
-        let steady = steady_loads(&arguments).last().context("choose a rate")?;
-        return polling::compare(&env, Case::new(events), steady, runs, Some(events.saturating_mul(10)))
-            .await;
+        return compare_sources(&env, &arguments).await;
     }
     if !arguments.timers.is_empty() {
         return timers::measure(&env, &arguments.timers, |title| arguments.selects(title)).await;
@@ -96,6 +95,18 @@ pub(crate) async fn run(arguments: BenchArgs) -> Result<()> {
                 table::steady(steady, rtt_ms, &steady.measure(&env, runs, arguments.skew).await?);
             }
         }
+    }
+    Ok(())
+}
+
+async fn compare_sources(env: &BenchEnv, arguments: &BenchArgs) -> Result<()> {
+    let (events, runs) = (arguments.events(), arguments.runs);
+    if arguments.selects("cost") {
+        event_cost::measure(env, events / 10, runs).await?;
+    }
+    if arguments.selects("delivery") {
+        let steady = steady_loads(arguments).last().context("choose a rate")?;
+        polling::compare(env, Case::new(events), steady, runs, Some(events.saturating_mul(10))).await?;
     }
     Ok(())
 }
@@ -157,6 +168,7 @@ pub(crate) async fn smoke() -> Result<()> {
         .context("compare with a poller")?;
     busy::measure(&env, 100, None, |title| title.ends_with("one event")).await.context("run a bulk job")?;
     verify::measure(&env, &[case.events], |title| title == "all missing").await.context("measure verify")?;
+    event_cost::measure(&env, 20, 1).await.context("measure the cost of an event")?;
     polling::compare(&env, case, steady, 1, None).await.context("compare the sources")
 }
 

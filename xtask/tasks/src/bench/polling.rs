@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::backlog::{Case, OUTBOX, WriteCost};
 use super::depth::Depth;
 use super::env::{BenchEnv, wal_position};
+use super::event_cost::{ACCOUNTS, EMIT, UPDATE};
 use super::pace::Steady;
 use super::quantile::Latency;
 use super::session_cpu::SessionCpu;
@@ -105,7 +106,7 @@ async fn measure(env: &BenchEnv, source: Source, case: Case, steady: Steady) -> 
     let idle = idle(env, &program, Duration::from_secs(steady.seconds.into())).await?;
     let latency = steady.relay(env, &program, &env.pair.postgres.admin_url(DATABASE), 0).await?.sent;
     let backlog = drain(env, &sql, &program, case).await?;
-    sql.batch_execute("create table account as select n as id, 0 as balance from generate_series(0, 9999) n; create index on account (id)").await?;
+    sql.batch_execute(ACCOUNTS).await?;
     let plain = write(env).await?;
     sql.batch_execute("create table other (id integer unique deferrable)").await?;
     let writers = [plain, write(env).await?];
@@ -123,10 +124,8 @@ async fn write(env: &BenchEnv) -> Result<f64> {
     let (mut tasks, started) = (JoinSet::new(), Instant::now());
     for (first, sql) in (0..).zip(connections) {
         tasks.spawn(async move {
-            let update = sql.prepare("update account set balance = balance + 1 where id = $1").await?;
-            let emit =
-                "select postrider.emit('account', $1::integer::text, 'changed', to_json(repeat('x', 300)))";
-            let emit = sql.prepare(emit).await?;
+            let update = sql.prepare(UPDATE).await?;
+            let emit = sql.prepare(EMIT).await?;
             let mut count = 0;
             while started.elapsed() < WRITING {
                 let id: i32 = (first + count * WRITERS) % 10_000;
