@@ -19,7 +19,7 @@ pub(crate) const ORDERED: &[(&str, Value)] =
 /// it ends its session. For `conflict` it reports six serialization failures and deadlocks before it succeeds, and for
 /// `increment` it updates the row of `report` that the tenant names.
 const SCHEMA: &str = "
-    create table report (id text primary key, counter bigint not null);
+    create table report (id text primary key, counter bigint not null, total bigint not null default 0);
     insert into report values ('daily', 0);
     create table handled (
         position serial, id text, type text, tenant text, body bytea, correlation text,

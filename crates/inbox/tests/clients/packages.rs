@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::Result;
+use testenv::consumer::Message;
 use testenv::process::Port;
 use testenv::{LIMIT, eventually};
 
@@ -25,7 +26,7 @@ async fn python() -> Result<()> {
     assert_eq!(env.text("select event_type from postrider.outbox").await?, "issued");
     assert_eq!(env.text("select outcome from postrider.inbox where consumer = 'mailer'").await?, "sent");
 
-    check_example(project.program(&project.example.run)).await?;
+    check_first_example(&project).await?;
     check_example(project.program(&asyncio.run)).await?;
     check_python_monitoring(&project).await?;
     check_worker(&project, "python", r#""$PROJECT/.venv/bin/python" worker.py"#).await
@@ -75,7 +76,7 @@ async fn typescript() -> Result<()> {
     let project = Project::of_library(Language::TypeScript).await?.with_tables()?;
     run_with_database(project.shell(r#"cd "$CLIENTS/node" && npm run lint && npx tsc --noEmit && npm test"#))
         .await?;
-    check_example(project.program(&project.example.run)).await?;
+    check_first_example(&project).await?;
     check_worker(&project, "node", "node worker.mjs").await
 }
 
@@ -87,7 +88,7 @@ async fn go() -> Result<()> {
         go vet -C internal/driver
         go vet ./... && go test -count=1 ./... && go build -o worker"#;
     run_with_database(project.shell(checks)).await?;
-    check_example(project.program(&project.example.run)).await?;
+    check_first_example(&project).await?;
     check_worker(&project, "go", "./worker").await
 }
 
@@ -100,7 +101,7 @@ async fn java() -> Result<()> {
     let maven = Language::Java.lock().await;
     run_with_database(project.shell(checks)).await?;
     drop(maven);
-    check_example(project.program(&project.example.run)).await?;
+    check_first_example(&project).await?;
     check_worker(&project, "java", "java -cp 'jars/*' Worker.java").await
 }
 
@@ -142,7 +143,7 @@ async fn csharp() -> Result<()> {
 
     let handle_twice = format!(
         r#"cp "$CLIENTS/csharp/Postrider.Tests/Libpq.cs" .
-        echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", [1]);' >Program.cs
+        echo 'await new Reports(new Postrider.Tests.LibpqDataSource()).Handle("E-1", "{{\"total\": 1250}}"u8.ToArray());' >Program.cs
         {}
         for _ in 1 2; do dotnet bin/Debug/net8.0/Reports.dll; done"#,
         project.example.run
@@ -153,6 +154,7 @@ async fn csharp() -> Result<()> {
     example.env("DATABASE_URL", env.database_url());
     run(example).await?;
     assert_eq!(env.text("select counter from report").await?, "1");
+    assert_eq!(env.text("select total from report").await?, "1250");
     Ok(())
 }
 
@@ -165,11 +167,19 @@ pub(crate) async fn run_with_database(mut script: Command) -> Result<TestEnv> {
     Ok(env)
 }
 
-async fn check_example(example: Command) -> Result<()> {
+/// The first example of a library's page also adds up a field of the payload.
+async fn check_first_example(project: &Project) -> Result<()> {
+    let env = check_example(project.program(&project.example.run)).await?;
+    assert_eq!(env.text("select total from report").await?, "2500");
+    Ok(())
+}
+
+async fn check_example(example: Command) -> Result<TestEnv> {
     let env = TestEnv::for_examples(&[]).await?;
     let mut example = env.start_example(example, &env.database_url())?;
     expect_counted_once(&env).await?;
-    example.stop().await
+    example.stop().await?;
+    Ok(env)
 }
 
 async fn check_worker(project: &Project, folder: &str, line: &str) -> Result<()> {
@@ -191,7 +201,8 @@ async fn check_worker(project: &Project, folder: &str, line: &str) -> Result<()>
 }
 
 async fn expect_counted_once(env: &TestEnv) -> Result<()> {
-    env.send(["E-1", "E-1", "E-2"].map(message)).await?;
+    let order = |id| Message { body: r#"{"total": 1250}"#.into(), ..message(id) };
+    env.send(["E-1", "E-1", "E-2"].map(order)).await?;
     env.wait_until("select count(*) = 2 from postrider.inbox where status = 'completed'").await?;
     assert_eq!(env.text("select counter from report").await?, "2");
     Ok(())

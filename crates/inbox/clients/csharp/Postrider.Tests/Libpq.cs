@@ -28,7 +28,7 @@ sealed class LibpqDataSource : DbDataSource
 sealed class Connection : DbConnection
 {
     const string Library = "libpq.so.5";
-    const int ByteaOid = 17, IntegerOid = 23, TextOid = 25;
+    const int ByteaOid = 17, BigintOid = 20, IntegerOid = 23, TextOid = 25;
     static readonly UTF8Encoding Strict = new(false, throwOnInvalidBytes: true);
     nint handle;
     Transaction? transaction;
@@ -43,6 +43,7 @@ sealed class Connection : DbConnection
         {
             string text => (Type: TextOid, Bytes: Strict.GetBytes(text)),
             byte[] bytes => (Type: ByteaOid, Bytes: bytes),
+            long number => (Type: BigintOid, Bytes: BitConverter.GetBytes(System.Net.IPAddress.HostToNetworkOrder(number))),
             DBNull => (Type: 0, Bytes: (byte[]?)null),
             _ => throw new NotSupportedException($"parameter {value}"),
         }).ToList();
