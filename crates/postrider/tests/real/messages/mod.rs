@@ -1,5 +1,6 @@
 //! How outbox rows become AMQP messages.
 
+mod binary_table;
 mod cloudevents;
 mod column_shapes;
 pub(crate) mod custom_tables;
