@@ -44,13 +44,16 @@ def release_generators(error: BaseException) -> None:
     """
     frames = list(_frames_of(error))
     own = [it for it in frames if not str(it.f_globals.get("__name__")).startswith(_LIBRARIES)]
-    if not any(map(_holds_generator, own)):
-        return
     try:
+        if not any(map(_holds_generator, own)):
+            return
         unfinished = WeakSet(_generators_near(own))
     except OverflowError:
         release_all(error)
         return
+    except BaseException:
+        release_all(error)  # The generators must end even if the search for them has failed.
+        raise
     for frame in sorted(reversed(frames), key=lambda it: not _holds_generator(it)):
         if unfinished:
             _clear(frame)
@@ -128,10 +131,13 @@ def _may_be_cleared(frame: FrameType) -> bool:
     # A task or generator that has caught the error lives on, and before Python 3.13, clearing would end it.
     if sys.version_info >= (3, 11):
         return gc.is_tracked(frame)  # The collector tracks a frame only once its function has finished.
+    if not code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR):
+        return True
     # Both are read in one call, so that the frame cannot continue on another thread in between.
     caller, position = attrgetter("f_back", "f_lasti")(frame)
-    if caller and code.co_flags & (CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR):
+    if caller:
         return False  # Such a frame has a caller only while it is running.
-    # Python 3.10 waits just before the YIELD_FROM of an `await` or a `yield from`.
-    last, *following = (opname[it] for it in code.co_code[position : position + 4 : 2])
-    return last != "YIELD_VALUE" and following != ["YIELD_FROM"]
+    # Python 3.10 waits just before the YIELD_FROM of an `await` or a `yield from`. The frames of a compiled
+    # extension have no instructions.
+    instructions = [opname[it] for it in code.co_code[position : position + 4 : 2]]
+    return instructions[:1] != ["YIELD_VALUE"] and instructions[1:] != ["YIELD_FROM"]
