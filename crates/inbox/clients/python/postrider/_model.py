@@ -2,6 +2,7 @@
 
 import copy
 import re
+from asyncio import CancelledError
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
@@ -163,6 +164,11 @@ def is_standard_exit(error: BaseException) -> bool:
     if isinstance(error, SystemExit | KeyboardInterrupt):
         return True
     return asks_to_exit(error) and any(map(is_standard_exit, getattr(error, "exceptions", ())))
+
+
+def is_interruption(error: BaseException, is_stopping: bool) -> bool:
+    """Whether an exception during a cleanup is a request to stop, and not a fault of that cleanup."""
+    return asks_to_exit(error) or (is_stopping and isinstance(error, CancelledError))
 
 
 def describe(error: BaseException) -> str:

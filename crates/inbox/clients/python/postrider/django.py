@@ -115,11 +115,17 @@ class Database:
             # Django keeps a new connection even if it could not set its time zone or its role.
             if has_failed_setup := driver is None and not is_in_test:
                 driver = connection.connection
-            if is_standby or current.is_aborted() or (driver is not None and driver.closed):
-                _discard_all(connection)
-            elif has_failed_setup or (not is_in_test and transaction._leftovers.need_new_connection()):
-                _close(connection)
-            self._recycle()
+            # Django also keeps the open transaction if its rollback raises something other than `Error`.
+            is_left_open = connection.commit_on_exit and not connection.autocommit
+            try:
+                if is_standby or current.is_aborted() or (driver is not None and driver.closed):
+                    _discard_all(connection)
+                elif has_failed_setup or (
+                    not is_in_test and (is_left_open or transaction._leftovers.need_new_connection())
+                ):
+                    _close(connection)
+            finally:
+                self._recycle()
 
     def release(self) -> None:
         for connection in connections.all():

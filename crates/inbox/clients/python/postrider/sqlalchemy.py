@@ -93,12 +93,12 @@ class Database:
             transaction = Transaction(connection, self._sessions)
             transaction._waiting = []
             transaction._callers.guard(connection)
-            cursors = ServerCursors()
+            cursors, rollback = ServerCursors(), _Rollback()
             try:
-                with connection.begin(), _recording(cursors, connection):
+                with rollback, connection.begin(), rollback, _recording(cursors, connection):
                     yield transaction
             finally:
-                if cursors.are_left_behind():
+                if rollback.has_failed or cursors.are_left_behind():
                     connection.invalidate()
             _confirm_commit(connection)
             _after_commit(connection, transaction._waiting)
@@ -135,6 +135,27 @@ def _attached(connection: Any) -> Iterator[None]:
         yield
     finally:
         current.attach(None)
+
+
+class _Rollback:
+    """Entered outside and inside a transaction, it notices if the rollback replaces the block's error.
+
+    With asyncpg, the pool would then lend the connection again with its transaction still open.
+    """
+
+    def __init__(self) -> None:
+        self._errors: list[BaseException] = []
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            self._errors.append(error)
+
+    @property
+    def has_failed(self) -> bool:
+        return any(error is not self._errors[0] for error in self._errors)
 
 
 class _LentSession:

@@ -43,12 +43,7 @@ class Leftovers:
         except BaseException as error:
             self._is_in_doubt = self._server_cursors.are_open()
             with connection.execute_wrapper(self._run_cleanup):
-                if len(connection.atomic_blocks) > depth or self._has_cursor():
-                    frames.release_all(error)
-                else:
-                    frames.release_generators(error)
-                if len(connection.atomic_blocks) > depth:
-                    gc.collect()  # The generator may be part of a reference cycle.
+                self._end_generators(error, depth)
             raise
 
     def need_new_connection(self) -> bool:
@@ -59,6 +54,20 @@ class Leftovers:
             or self._has_cursor()
             or self._connection.in_atomic_block
         )
+
+    def _end_generators(self, error: BaseException, depth: int) -> None:
+        """`depth` is the number of `atomic()` blocks that were open before the handler."""
+        try:
+            if len(self._connection.atomic_blocks) > depth or self._has_cursor():
+                frames.release_all(error)
+            else:
+                frames.release_generators(error)
+        except BaseException:
+            self._is_in_doubt = True
+            raise
+        finally:
+            if len(self._connection.atomic_blocks) > depth:
+                gc.collect()  # The generator may be part of a reference cycle.
 
     def _has_cursor(self) -> bool:
         return any(map(is_open, self._cursors))

@@ -7,7 +7,7 @@ from uuid import uuid4
 
 from .._database import errors, sql
 from .._database.proof import RolledBackError, UnknownOutcomeError
-from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe
+from .._model import EarlyError, Inbox, Limits, Message, MismatchError, PoisonError, describe, is_interruption
 from .._telemetry.log import log
 from .._watchdog.calls import LOCK_WAIT, Calls
 from .._watchdog.runtime import Runtime
@@ -132,6 +132,10 @@ class Attempt:
                     case "handler":
                         is_lost = errors.is_connection_error(error) and not isinstance(error, RolledBackError)
                         record.fail(first, error, "lost" if is_lost else "open")
+        except BaseException as error:
+            # After a handler's failure, this comes from the examination or the rollback.
+            if record.failure is None or is_interruption(error, is_stopping()):
+                raise
         if record.failure is None or (is_stopping() and "shutdown" in record.excuses):
             return []
         if not record.failure_counts:

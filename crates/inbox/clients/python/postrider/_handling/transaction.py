@@ -12,6 +12,7 @@ from psycopg import AsyncConnection, Connection
 from .._database import drivers, errors, sql
 from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
 from .._watchdog.watch import Watch
+from .cleanup import HandlerError
 from .job import Job
 from .reporter import Reporter
 from .result import Result
@@ -96,7 +97,7 @@ async def handle_all(
     done until then is committed. After a handler's failure, this sets `record.failure` and raises
     `RollbackError`.
     """
-    in_handler, fetched = False, 0
+    in_handler, fetched, raised = False, 0, HandlerError(is_stopping)
     try:
         for job in jobs[: 1 + await _declare_claims(watch, inbox, jobs[1:], record, in_order)]:
             if job is not jobs[0]:
@@ -114,12 +115,13 @@ async def handle_all(
                 watch.begin("handler")
                 # A message that fails is stored as it was delivered.
                 message = detached(job.message) if in_order else job.message
-                with reporter.handling(message):
+                with raised, reporter.handling(message), raised:
                     async with watch.transaction.for_handler() as argument:
                         # An application's own adapter cannot name its connection in any other way.
                         if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
                             watch.driver = argument
-                        await _call(handler, message, argument, watch, record)
+                        with raised:
+                            await _call(handler, message, argument, watch, record, raised)
                 in_handler = False
                 if record.suspect == "database":
                     record.suspect = "handler"
@@ -145,24 +147,29 @@ async def handle_all(
             record.excuses.discard("outage")  # It has failed before the watchdog gave up its connection.
         if record.failure is None:
             record.fail(job, error, "lost")  # This stands if the watchdog has to end the examination.
-            record.fail(job, error, await _examine(watch, record.one_call, error))
+            record.fail(job, error, await _examine(watch, record.one_call, [*raised.faults, error]))
         raise RollbackError from None
 
 
 async def _call(
-    handler: AnyHandler, message: Message, argument: object, watch: Watch, record: Record
+    handler: AnyHandler,
+    message: Message,
+    argument: object,
+    watch: Watch,
+    record: Record,
+    raised: HandlerError,
 ) -> None:
     """Calls a handler. If it leaves its connection unusable, this closes that and records the failure."""
-    failure: BaseException | None = None
     try:
         _require_finished(await handler(message, argument))
     except BaseException as error:
-        failure = error
+        raised.error = error
     if await drivers.close_if_left_busy(watch.driver):
-        failure = RuntimeError(_LEFT_OPEN) if failure is None else failure
-        record.fail(record.claimed[-1][0], failure, "open")
-    if failure is not None:
-        raise failure
+        if raised.error is None:
+            raised.error = RuntimeError(_LEFT_OPEN)
+        record.fail(record.claimed[-1][0], raised.error, "open")
+    if raised.error is not None:
+        raise raised.error
 
 
 def _require_finished(result: object) -> None:
@@ -188,11 +195,12 @@ async def _declare_claims(
     return len(claims)
 
 
-async def _examine(watch: Watch, one_call: bool, failure: BaseException) -> State:
+async def _examine(watch: Watch, one_call: bool, failures: Sequence[BaseException]) -> State:
+    """The first of `failures` that has an SQLSTATE can show what the handler has done to the transaction."""
     try:
         await watch.fetch(sql.CHECK_GUARD if one_call else sql.EXAMINE, ())
     except Exception as error:
-        code, earlier = errors.sqlstate(error), errors.sqlstate(failure)
+        code, earlier = errors.sqlstate(error), next(filter(None, map(errors.sqlstate, failures)), "")
         # An aborted transaction without the savepoint cannot be examined, so its error has to tell. The same
         # applies if SQLAlchemy refuses all statements because it could not release its own savepoint.
         if code == "25P02" or (not code and earlier in (*_GONE, "25P02")):

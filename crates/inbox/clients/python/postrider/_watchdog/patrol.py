@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 
 from .._database import current, drivers, errors
 from .._database.adapters import AsyncDatabase
-from .._model import Limits
+from .._model import Limits, is_interruption
 from .._telemetry.log import log
 from .._telemetry.status import Status
 from .judge import Phase, Waiting, is_overdue, judge
@@ -88,6 +88,9 @@ class Watchdog:
                 raise raised  # The adapter has swallowed the error.
         except BaseException as error:
             watch.broken |= error is not raised
+            stops = self._runtime.is_stopping()
+            if raised is not None and is_interruption(raised, stops) and not is_interruption(error, stops):
+                raise raised from raised.__cause__  # A failed rollback must not hide a request to stop.
             is_interrupted = watch.cancellations and isinstance(error, asyncio.CancelledError)
             is_late = watch.is_aborted and (is_interrupted or isinstance(error, Exception))
             is_refused = isinstance(error, Exception) and errors.is_refusal(error)

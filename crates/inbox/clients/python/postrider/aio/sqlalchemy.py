@@ -87,13 +87,14 @@ class Database:
                     transaction = Transaction(connection, self._sessions)
                     transaction._waiting = []
                     transaction._callers.guard(connection.sync_connection)
-                    cursors = ServerCursors()
+                    cursors, rollback = ServerCursors(), blocking._Rollback()
                     try:
-                        async with connection.begin():
-                            with blocking._recording(cursors, connection.sync_connection):
-                                yield transaction
+                        with rollback:
+                            async with connection.begin():
+                                with rollback, blocking._recording(cursors, connection.sync_connection):
+                                    yield transaction
                     finally:
-                        if cursors.are_left_behind():
+                        if rollback.has_failed or cursors.are_left_behind():
                             await connection.invalidate()
                     await connection.run_sync(blocking._confirm_commit)
                     await connection.run_sync(blocking._after_commit, transaction._waiting)

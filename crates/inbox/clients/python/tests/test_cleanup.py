@@ -1,0 +1,186 @@
+"""A fault of the library's cleanup never replaces the handler's error. Needs DATABASE_URL."""
+
+import asyncio
+import gc
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import asyncpg.transaction
+import psycopg
+import test_failed_handlers
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+from subjects import KINDS, Subject
+from test_adapters import sql
+from test_commits import Quiet
+from test_failed_handlers import count_lines, fail_holding, insert_line, without_cursor
+
+from postrider import PoisonError
+from postrider._database import drivers, frames
+from postrider._telemetry.metrics import Metrics
+from postrider._watchdog.watch import Watch
+
+CASES = json.loads((Path(__file__).resolve().parents[3] / "tests/cleanup.json").read_text())["cases"]
+
+#: The functions that fail for each fault. Those after the first four are not in the shared table.
+STEPS: dict[str, list[tuple[object, str]]] = {
+    "span": [(SpanProcessor, "on_end")],
+    "metrics": [(Metrics, "time_handler")],
+    "examination": [(Watch, "fetch")],
+    "rollback": [
+        (psycopg.Connection, "rollback"),
+        (psycopg.AsyncConnection, "rollback"),
+        (asyncpg.transaction.Transaction, "rollback"),
+    ],
+    "open results": [(drivers, "close_if_left_busy")],
+    "frames": [(frames, "release_generators")],
+    "search": [(frames, "_holds_generator")],
+    "session": [(Session, "close")],
+}
+
+
+def setUpModule() -> None:
+    test_failed_handlers.setUpModule()
+
+
+class Fault:
+    """Makes a step of the cleanup fail once after each call of a handler."""
+
+    def __init__(self, step: str, kind: type[BaseException] = OSError) -> None:
+        self._step, self._kind = step, kind
+        self.handlers = self.raised = 0
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        provider = TracerProvider(shutdown_on_exit=False)
+        provider.add_span_processor(SpanProcessor())
+        with ExitStack() as patches:
+            patches.enter_context(patch("opentelemetry.trace.get_tracer_provider", return_value=provider))
+            for owner, name in STEPS[self._step]:
+                patches.enter_context(patch.object(owner, name, self._failing(getattr(owner, name))))
+            yield
+
+    def _failing(self, step: Callable[..., object]) -> Callable[..., object]:
+        def fail_once(*arguments: object, **options: object) -> object:
+            if self.raised < self.handlers:
+                self.raised += 1
+                raise self._kind("the cleanup is broken")
+            return step(*arguments, **options)
+
+        return fail_once
+
+    def process(self, subject: Subject, error: BaseException, *queries: str) -> None:
+        """Processes a message whose handler runs the queries and raises the error."""
+
+        def fail(_: object) -> None:
+            self.handlers += 1
+            raise error
+
+        with self.installed():
+            subject.process(*queries, then=fail)
+
+
+def take_stored(subject: Subject) -> Any:
+    query = "delete from postrider.inbox_deferred where consumer = %s returning reason || ': ' || last_error"
+    return sql(query, subject.consumer)
+
+
+class Cleanup(Quiet):
+    def check(self, subject: Subject, case: dict[str, Any], kind: type[BaseException] = OSError) -> None:
+        fault, owner = Fault(case["fault"], kind), str(uuid4())
+        error = PoisonError("a bad row") if case["error"] == "poison" else KeyError("a bad row")
+        fault.process(subject, error, insert_line(owner))
+        self.assertRegex(take_stored(subject), f"^{case['reason']}: .*a bad row")
+        self.assertEqual((fault.handlers, fault.raised), (case["calls"], case["calls"]))
+        self.assertEqual(subject.process(insert_line(owner)), "process")
+        self.assertEqual(count_lines(owner), 1)
+
+    def test_the_shared_table(self) -> None:
+        for kind in KINDS:
+            with Subject(kind) as subject:
+                for case in CASES:
+                    with self.subTest(kind, **case):
+                        self.check(subject, case)
+
+    def test_faults_that_are_no_exceptions(self) -> None:
+        for kind, fault in [("django", BaseException), ("asyncio", asyncio.CancelledError)]:
+            with Subject(kind) as subject:
+                for case in (it for it in CASES if it["error"] == "poison"):
+                    with self.subTest(kind, **case):
+                        self.check(subject, case, fault)
+
+    def test_the_steps_of_the_adapters(self) -> None:
+        for kind, step in [
+            ("psycopg", "open results"),
+            ("django", "frames"),
+            ("sqlalchemy", "frames"),
+            ("sqlalchemy", "session"),
+            ("asyncpg", "session"),
+        ]:
+            with self.subTest(kind, step=step), Subject(kind) as subject:
+                self.check(subject, {"fault": step, "error": "poison", "calls": 1, "reason": "poison"})
+
+    def test_a_handlers_request_to_exit_survives(self) -> None:
+        for kind, step in product(("django", "sqlalchemy"), ("span", "metrics", "frames", "rollback")):
+            with self.subTest(kind, step=step), Subject(kind) as subject:
+                with self.assertRaises(SystemExit):
+                    Fault(step).process(subject, SystemExit(3))
+                self.assertEqual(subject.process(), "process")
+
+    def test_a_request_to_exit_during_the_cleanup_is_no_fault(self) -> None:
+        for step in ("span", "examination", "rollback"):
+            with self.subTest(step), Subject("psycopg") as subject, self.assertRaises(KeyboardInterrupt):
+                Fault(step, KeyboardInterrupt).process(subject, KeyError("a bad row"))
+
+    def test_the_error_keeps_its_context_and_the_fault_is_logged(self) -> None:
+        error = KeyError("a bad row")
+        error.__context__ = context = ValueError()
+        with Subject("psycopg") as subject, self.assertLogs("postrider") as logs:
+            Fault("metrics").process(subject, error)
+        self.assertIs(error.__context__, context)
+        self.assertIn("has failed too: OSError: the cleanup is broken", logs.output[0])
+
+    def test_an_error_whose_attributes_cannot_be_set(self) -> None:
+        @dataclass(frozen=True)
+        class FrozenError(Exception):
+            row: int
+
+        def fail(_: object) -> None:
+            raise FrozenError(7)  # contextlib sets the traceback of an error that passes through it.
+
+        for kind in KINDS:
+            with self.subTest(kind), Subject(kind) as subject:
+                subject.process(then=fail)
+                self.assertEqual(take_stored(subject), "failed: FrozenError: 7")
+
+    def test_generators_end_although_the_search_for_them_fails(self) -> None:
+        fault, owner = Fault("search"), str(uuid4())
+
+        def fail(database: Any) -> None:
+            fault.handlers += 1
+            fail_holding(without_cursor(database, insert_line(owner)))
+
+        gc.disable()
+        self.addCleanup(gc.enable)
+        with Subject("django") as subject, fault.installed():
+            subject.process(then=fail)
+            self.assertEqual(take_stored(subject), "failed: RuntimeError: a bad row")
+            self.assertEqual(subject.process(then=lambda _: gc.collect()), "process")
+        self.assertEqual((fault.raised, count_lines(owner)), (1, 0))
+
+    def test_a_failed_cleanup_still_shows_that_the_handler_has_rolled_back(self) -> None:
+        def fail(session: Any) -> None:
+            session.execute(text("rollback"))
+            raise KeyError("a bad row")  # The session then cannot roll back to its savepoint.
+
+        with Subject("sqlalchemy") as subject:
+            subject.process(then=fail)
+            self.assertRegex(take_stored(subject), "^poison: the handler committed or rolled.*a bad row")
