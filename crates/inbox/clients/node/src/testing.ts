@@ -174,18 +174,26 @@ function onPg(source: ClientBase | Pool): Database<ClientBase> {
     if (busy) throw new Error('the connection is in use');
     busy = true;
     const pooled = 'idleCount' in source ? await source.connect() : undefined;
+    let isLeftOpen = false;
+    const onFailedRollback = () => {
+      isLeftOpen = true;
+    };
     try {
       const client = pooled ?? (source as ClientBase);
-      await inTransaction(client, () => work(client, client));
+      await inTransaction(client, () => work(client, client), onFailedRollback);
     } finally {
-      pooled?.release();
       busy = false;
+      pooled?.release(isLeftOpen);
     }
   };
 }
 
 /** Runs `work` in a transaction, or in a savepoint if the test has one open. */
-async function inTransaction(client: ClientBase, work: () => Promise<void>): Promise<void> {
+async function inTransaction(
+  client: ClientBase,
+  work: () => Promise<void>,
+  onFailedRollback: () => void,
+): Promise<void> {
   let [commit, rollback] = ['release postrider_test', 'rollback to postrider_test; release postrider_test'];
   try {
     await client.query('savepoint postrider_test');
@@ -198,7 +206,7 @@ async function inTransaction(client: ClientBase, work: () => Promise<void>): Pro
     await work();
     await client.query(commit);
   } catch (error) {
-    await client.query(rollback).catch(() => {}); // The first error says more.
+    await client.query(rollback).catch(onFailedRollback); // The first error says more.
     throw error;
   }
 }

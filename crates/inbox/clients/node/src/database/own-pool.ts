@@ -39,7 +39,8 @@ export class Pool {
     } catch (error) {
       // After a failover, the same address may lead to another server.
       const suspect = error instanceof DatabaseError && !isConflict(error);
-      if (suspect || !(await client.query('rollback').catch(() => false))) this.discard(client);
+      const rollBack = async () => client.query('rollback'); // An instrumented client can also throw at once.
+      if (suspect || !(await rollBack().catch(() => false))) this.discard(client);
       throw error;
     } finally {
       if (this.open.has(client)) this.idle.push(client);

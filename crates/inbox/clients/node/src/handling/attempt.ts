@@ -200,17 +200,31 @@ export class Attempt<T> {
     return this.transact(job, claim, record, work, { takeTurn, timeoutMs });
   }
 
-  private invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
+  /** Rejects with the handler's error even if ending its span or recording its metrics fails too. */
+  private async invoke(handler: Handler<T>, job: Job, transaction: T): Promise<unknown> {
     // A copy made from the stored form is exactly what a retry would get, and the handler may change it.
     const message = this.store.inOrder
       ? decodeMessage(job.properties, Buffer.from(job.message.body))
       : job.message;
     const call = async (lent: T) => requireFinished(await handler(message, lent));
+    let failure: { error: unknown } | undefined;
+    const remember = (error: unknown) => {
+      failure = { error: readable(error) };
+      throw failure.error;
+    };
     const handle = () =>
       inSpan(this.inbox.consumer, this.options.queue ?? '', message, () =>
-        causedBy(message, () => lend(transaction, call)).catch((error) => Promise.reject(readable(error))),
+        causedBy(message, () => lend(transaction, call)).catch(remember),
       );
-    return this.reporter.metrics?.measure(handle) ?? handle();
+    try {
+      return await (this.reporter.metrics?.measure(handle) ?? handle());
+    } catch (fault) {
+      if (!failure) throw readable(fault);
+      if (!Object.is(fault, failure.error)) {
+        this.reporter.warn(`the cleanup after a failed handler has failed too: ${describe(readable(fault))}`);
+      }
+      throw failure.error;
+    }
   }
 
   /** Deals with an error of a batch that costs no attempt. The jobs that it reached are now `tried`. */

@@ -128,7 +128,9 @@ export async function handleAll(
     const [job, { kind }] = record.claimed.at(-1) as [Job, Result];
     if (!blamed || kind !== 'process') throw cause;
     watch.begin('library');
-    record.fail(job, cause, await examine(sql, record.oneCall, cause));
+    // If the handler has failed, any other error is a fault of the cleanup.
+    const error = record.failure ? record.failure[1].error : cause;
+    record.fail(job, error, await examine(sql, record.oneCall, error));
     throw ROLLBACK;
   }
 }
