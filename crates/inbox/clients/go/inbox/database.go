@@ -35,7 +35,12 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 		if err != nil {
 			return err
 		}
-		defer func() { _ = conn.Close() }()
+		isStuck := false // After a driver's panic in Rollback, conn.Close would wait for the transaction for ever.
+		defer func() {
+			if !isStuck {
+				_ = conn.Close()
+			}
+		}()
 		t, isWatched := ctx.Value(watchKey{}).(*watch)
 		// A handler can call this function with the context of a transaction that already has its session.
 		if isWatched && t.session == nil {
@@ -51,7 +56,11 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 		if err != nil {
 			return err
 		}
-		defer func() { _ = tx.Rollback() }() // This does nothing after a commit.
+		defer func() {
+			if isStuck = !rollBack(tx); isStuck && isWatched && t.runsIn(tx) {
+				t.update(t.disconnect)
+			}
+		}()
 		if err := work(tx, tx); err != nil {
 			return err
 		}
@@ -61,6 +70,13 @@ func SQL(db *sql.DB) Database[*sql.Tx] {
 		t.update(t.restartWait)
 		return t.proof.confirm(func(question statement) (string, error) { return askOn(ctx, conn, question) })
 	}
+}
+
+// rollBack does nothing after a commit. It returns false if the driver has panicked.
+func rollBack(tx *sql.Tx) (returned bool) {
+	defer func() { _ = recover() }()
+	_ = tx.Rollback()
+	return true
 }
 
 // askOn asks about a commit on the connection that has sent it.

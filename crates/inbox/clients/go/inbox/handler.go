@@ -26,15 +26,31 @@ func (a *attempt[T]) call(ctx context.Context, handler HandlerOf[T], m Delivery,
 	}
 	ctx = cause.With(ctx, ids)
 	var span trace.Span
+	var endMetrics func()
 	err := protect("the handler", func() error {
 		ctx, span = a.startSpan(ctx, m)
-		defer a.reporter.metrics.startHandler(ctx)()
+		endMetrics = a.reporter.metrics.startHandler(ctx)
 		return handler(ctx, m, argument)
 	})
+	if endMetrics != nil {
+		a.cleanUp(endMetrics)
+	}
 	if span != nil {
-		endSpan(span, err)
+		a.cleanUp(func() { recordFailure(span, err) })
+		a.cleanUp(func() { span.End() })
 	}
 	return err
+}
+
+// cleanUp runs a step that follows a handler and calls the application's telemetry. A panic is only logged, so that it
+// neither replaces the handler's error nor skips the next step.
+func (a *attempt[T]) cleanUp(step func()) {
+	defer func() {
+		if value := recover(); value != nil {
+			a.config.Logger.Warn("the cleanup after a handler has panicked", "panic", value)
+		}
+	}()
+	step()
 }
 
 // startSpan starts a span by OpenTelemetry's conventions for messaging, as a child of the span that emitted the message.
@@ -75,8 +91,7 @@ func (a *attempt[T]) startSpan(ctx context.Context, m Delivery) (context.Context
 	return ctx, span
 }
 
-func endSpan(span trace.Span, err error) {
-	defer func() { _ = recover() }() // Ending a span runs the application's span processors.
+func recordFailure(span trace.Span, err error) {
 	if err != nil && span.IsRecording() {
 		kind := attribute.String("exception.type", errorType(err))
 		details := []attribute.KeyValue{kind, attribute.String("exception.message", describe(err))}
@@ -88,5 +103,4 @@ func endSpan(span trace.Span, err error) {
 		span.SetAttributes(attribute.String("error.type", errorType(err)))
 		span.SetStatus(codes.Error, describe(err))
 	}
-	span.End()
 }

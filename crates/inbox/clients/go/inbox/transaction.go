@@ -133,6 +133,7 @@ func (r *record) afterStatement(t *watch, err error) error {
 
 // fail records a handler's failure, after examining the state in which it left the transaction.
 func (r *record) fail(t *watch, j *job, failure error) error {
+	r.failure = &jobResult{j, afterHandler(failure, true)} // This stands if the driver panics in the examination.
 	examine := examineGuard
 	if r.oneCall {
 		examine = checkGuard
