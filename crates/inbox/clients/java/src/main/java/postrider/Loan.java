@@ -42,9 +42,7 @@ final class Loan implements AutoCloseable {
         lock.writeLock().lock();
         returned = true;
         lock.writeLock().unlock();
-        for (var cursor : cursors) {
-            cursor.close();
-        }
+        Cleanup.runAll(cursors.stream().<Cleanup.Step<SQLException>>map(cursor -> cursor::close).toList());
     }
 
     private Object view(Object target, Class<?> type) {

@@ -85,9 +85,15 @@ final class Pool implements Transactions {
             connection.rollback();
             connection.setAutoCommit(autoCommit);
             return true;
-        } catch (SQLException error) {
+        } catch (Throwable error) {
+            // Not every pool ends an open transaction before it lends the connection again.
+            Cleanup.after(error, () -> abort(connection));
             return false;
         }
+    }
+
+    private static void abort(Connection connection) {
+        new WatchedConnection(connection, WatchedConnection.driverOf(connection)).abort();
     }
 
     private static void disconnect(Connection connection) {
@@ -95,7 +101,7 @@ final class Pool implements Transactions {
             if (connection != null) {
                 connection.close();
             }
-        } catch (SQLException error) {
+        } catch (Throwable error) {
             System.getLogger("postrider").log(Level.DEBUG, "the connection was already broken", error);
         }
     }

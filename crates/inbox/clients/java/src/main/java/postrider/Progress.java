@@ -152,7 +152,8 @@ final class Progress {
         } catch (Throwable error) {
             failedByItself = !watch.isAborted();
             // The driver also keeps a COPY that has lost its connection.
-            leftCopyOpen = Copies.closeIfLeftOpen(database) && !Query.isDisconnection(Callbacks.readable(error));
+            boolean isLost = Query.isDisconnection(Callbacks.readable(error));
+            Cleanup.after(error, () -> leftCopyOpen = Copies.closeIfLeftOpen(database) && !isLost);
             throw error;
         }
         leftCopyOpen = Copies.closeIfLeftOpen(database);
@@ -213,8 +214,8 @@ final class Progress {
         try {
             Query.execute(database, EXAMINE);
             return State.OPEN;
-        } catch (SQLException error) {
-            return Query.sqlState(error).matches("25P01|3B001") ? State.ENDED : State.LOST;
+        } catch (Throwable error) {
+            return Query.sqlState(Callbacks.readable(error)).matches("25P01|3B001") ? State.ENDED : State.LOST;
         }
     }
 }

@@ -4,6 +4,7 @@ import java.lang.System.Logger;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
@@ -59,13 +60,11 @@ final class Reporter {
         long started = System.nanoTime();
         var outer = Cause.enter(message);
         Workers.setInHandler(true);
-        try {
-            Tracing.handle(consumer, queue, handler, message, connection);
-        } finally {
-            Workers.setInHandler(false);
-            Cause.restore(outer);
-            metrics().handlerEnded(System.nanoTime() - started);
-        }
+        Cleanup.<Exception>runAll(List.of(
+                () -> Tracing.handle(consumer, queue, handler, message, connection),
+                () -> Workers.setInHandler(false),
+                () -> Cause.restore(outer),
+                () -> metrics().handlerEnded(System.nanoTime() - started)));
     }
 
     void databaseWorks() {

@@ -40,11 +40,7 @@ public final class SpringTransactions implements Transactions {
             }
             work.run(connection);
         } catch (Exception | Error error) {
-            try {
-                manager.rollback(status);
-            } catch (RuntimeException lost) {
-                error.addSuppressed(lost);
-            }
+            Cleanup.after(error, () -> manager.rollback(status));
             throw error;
         }
         new SpringHooks(connection, dataSource).around(() -> manager.commit(status));

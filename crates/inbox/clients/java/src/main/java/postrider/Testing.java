@@ -154,11 +154,7 @@ public final class Testing {
                 // The library's limit would otherwise apply to the rest of the test's transaction.
                 new Query("set local idle_in_transaction_session_timeout = 0").fetch(database);
             } catch (Exception | Error error) {
-                try {
-                    database.rollback(savepoint);
-                } catch (SQLException ended) {
-                    error.addSuppressed(ended);
-                }
+                Cleanup.after(error, () -> database.rollback(savepoint));
                 throw error;
             } finally {
                 database.setAutoCommit(autoCommit); // Turning it on commits.

@@ -77,14 +77,18 @@ final class Tracing {
             var scope = span.makeCurrent();
             try (scope) {
                 handler.handle(message, database);
-            } catch (Exception | Error error) {
-                span.setAttribute("error.type", error.getClass().getName());
-                span.setStatus(StatusCode.ERROR, Query.describe(error));
-                span.recordException(error);
+            } catch (Throwable error) {
+                Cleanup.after(error, () -> recordFailure(span, error));
+                Cleanup.after(error, span::end);
                 throw error;
-            } finally {
-                span.end();
             }
+            span.end();
+        }
+
+        private static void recordFailure(Span span, Throwable error) {
+            span.setAttribute("error.type", error.getClass().getName());
+            span.setStatus(StatusCode.ERROR, Query.describe(error));
+            span.recordException(error);
         }
 
         /** OpenTelemetry leaves out an attribute that is null. */
