@@ -186,7 +186,7 @@ impl Attempts {
             // The rollback has to wait for any statement that the handler has left running.
             Ok(Err(error)) => match timeout(limit, transaction.roll_back_guarded()).await {
                 Ok(state) => Ended::Failed(error, state),
-                Err(_) => Ended::With(Cancelled::TooSlow(limit).into()),
+                Err(_) => Ended::With(after_slow_rollback(&error)),
             },
             Err(cancelled) => Ended::With(cancelled.into()),
         }
@@ -227,10 +227,30 @@ impl Attempts {
         };
         let limit = self.settings.handle_limit;
         let result = timeout(limit, Panic::catch("the handler", call)).await;
-        self.metrics.handler_took(started.elapsed());
-        let result = result.map_err(|_| Cancelled::TooSlow(limit))?;
-        let result = result.unwrap_or_else(|panic| Ok(Err(HandleError::transient(panic))))?;
-        Ok(result.map_err(|failure| summarize(&span, event, failure)))
+        clean_up(|| self.metrics.handler_took(started.elapsed()));
+        let result = match result {
+            Ok(Ok(Ok(handled))) => Ok(handled),
+            Ok(Ok(Err(unanswered))) => Err(Cancelled::Aborted(unanswered)),
+            Ok(Err(panic)) => Ok(Err(HandleError::transient(panic))),
+            Err(_) => Err(Cancelled::TooSlow(limit)),
+        };
+        let result = result.map(|handled| handled.map_err(|failure| summarize(&span, event, failure)));
+        clean_up(|| drop(span));
+        result
+    }
+}
+
+/// Runs a step that follows a handler and calls the application's code, such as its subscriber or its recorder. A panic
+/// must neither replace the handler's error nor skip the rollback. The panic hook has already reported it.
+fn clean_up(step: impl FnOnce()) {
+    drop(catch_unwind(AssertUnwindSafe(step)));
+}
+
+/// Classifies a handler's failure if the rollback has exceeded the time limit. Closing the connection then rolls back.
+fn after_slow_rollback(failure: &HandleError) -> StepResult {
+    match failure {
+        HandleError::Poison(_) => after_handler(failure, State::Open),
+        HandleError::Transient(error) => StepResult::TimedOut(describe(&**error)),
     }
 }
 
@@ -273,7 +293,7 @@ fn summarize(span: &Span, event: &Event, failure: HandleError) -> HandleError {
         let summary = wrap(Summary::of(&**error).into());
         // A subscriber would follow a cycle of sources for ever.
         let is_finite = chain(&**error).count() < MAX_SOURCES;
-        trace_failure(span, event, if is_finite { &failure } else { &summary });
+        clean_up(|| trace_failure(span, event, if is_finite { &failure } else { &summary }));
         summary
     }));
     summary.unwrap_or_else(|payload| wrap(Panic::of("the handler's error", &*payload).into()))

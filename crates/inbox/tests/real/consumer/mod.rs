@@ -3,6 +3,7 @@
 mod bad_handlers;
 mod baseline;
 mod batches;
+mod cleanup;
 mod crashes;
 mod deep_headers;
 mod deferred;
