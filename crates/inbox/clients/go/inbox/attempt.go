@@ -50,13 +50,8 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 	first.tried = true
 	var happened record
 	results, err := a.handle(ctx, jobs, handler, &happened)
-	switch {
-	case err == nil || ctx.Err() != nil:
-	// The trial claim tells a lock on one message from a locked table or an overloaded server.
-	case isTimeout(err) && !a.watchdog.hasAbandoned() && a.check(ctx, lockWait) == nil:
-		results = []jobResult{{first, resultOf(kindContended, errContended)}}
-	default:
-		results = []jobResult{{first, beforeHandler(err)}}
+	if err != nil && ctx.Err() == nil {
+		results = []jobResult{{first, a.withoutHandler(ctx, err)}}
 	}
 	if len(results) == 0 {
 		return nil
@@ -77,6 +72,15 @@ func (a *attempt[T]) run(ctx context.Context, jobs []*job, handler HandlerOf[T])
 		j.duration = share
 	}
 	return results
+}
+
+// withoutHandler classifies an error that is not held against a handler.
+func (a *attempt[T]) withoutHandler(ctx context.Context, err error) result {
+	// The trial claim tells a lock on one message from a locked table or an overloaded server.
+	if isTimeout(err) && !a.watchdog.hasAbandoned() && a.check(ctx, lockWait) == nil {
+		return resultOf(kindContended, errContended)
+	}
+	return beforeHandler(err)
 }
 
 // handle claims, handles and commits. It returns an error if it has not reached a handler, if the outcome is unknown,
@@ -108,28 +112,29 @@ func (a *attempt[T]) handle(ctx context.Context, jobs []*job, handler HandlerOf[
 			return err
 		})
 	})
-	switch {
-	case err == nil:
+	switch r.ending(ctx, err) {
+	case endingCommitted:
 		return r.claimed, nil
-	case ctx.Err() != nil:
-		return nil, err
-	case r.failure != nil && r.failedByItself:
-	case err == errNoAnswer, errors.Is(err, errCrowded), errors.Is(err, errUnknownOutcome):
-		return nil, err
-	case r.failure != nil:
-	case r.suspect == suspectDatabase:
-		return nil, err
-	case r.suspect == suspectBatch:
+	case endingHandlerFailed:
+		return a.blame(r), nil
+	case endingCommitFailed:
+		r.failure = &jobResult{first, afterHandler(err, isDisconnection(err))}
+		return a.blame(r), nil
+	case endingBatchFailed:
 		a.split(err)
 		return nil, nil
-	default: // The commit failed.
-		r.failure = &jobResult{first, afterHandler(err, isDisconnection(err))}
+	default: // endingInterrupted, endingOutage and endingBeforeHandler are not held against a handler.
+		return nil, err
 	}
+}
+
+// blame returns the recorded failure, unless an earlier handler of the batch may have caused it.
+func (a *attempt[T]) blame(r *record) []jobResult {
 	if !r.failureCounts() {
 		a.split(r.failure.result.err)
-		return nil, nil
+		return nil
 	}
-	return []jobResult{*r.failure}, nil
+	return []jobResult{*r.failure}
 }
 
 // claimOf returns the claim for a job, or ErrPoison if it cannot be claimed.
