@@ -13,7 +13,7 @@ from sqlalchemy import Transaction as ConnectionTransaction
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
-from ._database import current, errors, frames
+from ._database import current, errors, generators
 from ._database.adapters import ATTEMPT_ENDED, unexpected
 from ._database.cursors import ServerCursors
 from ._model import asks_to_exit
@@ -251,7 +251,7 @@ def _ending_generators() -> Iterator[None]:
     try:
         yield
     except BaseException as error:
-        frames.release_generators(error)
+        generators.release_generators(error)
         raise
 
 

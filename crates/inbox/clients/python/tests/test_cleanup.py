@@ -24,7 +24,7 @@ from test_commits import Quiet
 from test_failed_handlers import count_lines, fail_holding, insert_line, without_cursor
 
 from postrider import PoisonError
-from postrider._database import drivers, frames
+from postrider._database import drivers, generators
 from postrider._telemetry.metrics import Metrics
 from postrider._watchdog.watch import Watch
 
@@ -41,8 +41,8 @@ STEPS: dict[str, list[tuple[object, str]]] = {
         (asyncpg.transaction.Transaction, "rollback"),
     ],
     "open results": [(drivers, "close_if_left_busy")],
-    "frames": [(frames, "release_generators")],
-    "search": [(frames, "_holds_generator")],
+    "frames": [(generators, "release_generators")],
+    "search": [(generators, "_holds_generator")],
     "session": [(Session, "close")],
 }
 

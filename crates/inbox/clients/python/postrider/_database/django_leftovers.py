@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
-from . import current, frames
+from . import current, frames, generators
 from .cursors import ServerCursors, is_open, recording
 
 _LEFT_OPEN = "the handler has left an atomic() block open: finish or close its generator before you return"
@@ -61,7 +61,7 @@ class Leftovers:
             if len(self._connection.atomic_blocks) > depth or self._has_cursor():
                 frames.release_all(error)
             else:
-                frames.release_generators(error)
+                generators.release_generators(error)
         except BaseException:
             self._is_in_doubt = True
             raise
