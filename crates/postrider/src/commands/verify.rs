@@ -6,6 +6,7 @@ mod comparison;
 mod doubts;
 mod expected;
 mod fix;
+mod reason;
 mod report;
 mod verdict;
 

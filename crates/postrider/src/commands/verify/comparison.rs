@@ -2,7 +2,7 @@
 //! examined as `find` does, which costs far more.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::Admin;
@@ -12,7 +12,8 @@ use serde::Serialize;
 use super::doubts::Doubts;
 use super::expected::{Expected, Subscription};
 use super::fix::MissingEvents;
-use super::verdict::{Absent, Evidence, PROBABLY_LOST, Record, Verdict, judge};
+use super::reason::{Counts, Reason};
+use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
 use crate::commands::find::events::{self, RowReader};
 use crate::commands::find::{Event, outstanding_events};
@@ -24,10 +25,10 @@ const GRACE_POLL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) handled: u64,
-    pub(super) waiting: BTreeMap<&'static str, u64>,
-    pub(super) unknown: BTreeMap<&'static str, u64>,
+    pub(super) waiting: Counts,
+    pub(super) unknown: Counts,
     /// The waiting and unknown events that do not pass `--strict`.
-    pub(super) unproven: BTreeMap<&'static str, u64>,
+    pub(super) unproven: Counts,
     /// The first of them, up to `--limit`. Without `--strict`, only those that cause exit code 1.
     pub(super) unproven_events: Vec<Unproven>,
     pub(super) missing: MissingEvents,
@@ -42,7 +43,7 @@ pub(super) struct Outcome {
 pub(super) struct Unproven {
     pub(super) id: Option<String>,
     pub(super) message_id: Option<String>,
-    pub(super) reason: &'static str,
+    pub(super) reason: Reason,
 }
 
 pub(super) struct Comparison<'a> {
@@ -232,11 +233,13 @@ impl<'a> Comparison<'a> {
             Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut outcome.waiting, reason),
             Verdict::Unknown(reason) => (&mut outcome.unknown, reason),
         };
-        *counts.entry(reason).or_default() += 1;
+        counts.add(reason);
         outcome.missing.avoid(row);
         if !verdict.is_accounted_for() {
-            *outcome.unproven.entry(reason).or_default() += 1;
-            if (self.is_strict || reason == PROBABLY_LOST) && outcome.unproven_events.len() < self.limit {
+            outcome.unproven.add(reason);
+            if (self.is_strict || reason == Reason::ProbablyLost)
+                && outcome.unproven_events.len() < self.limit
+            {
                 let message_id = expected.messages.first().map(|message| message.id.clone());
                 outcome.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
             }

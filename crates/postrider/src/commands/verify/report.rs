@@ -1,7 +1,5 @@
 //! Presents the result of a comparison.
 
-use std::collections::BTreeMap;
-
 use indicatif::HumanCount;
 use postrider_postgres::internal::operator::{InboxLookup, Scan};
 use postrider_rabbitmq::internal::QueueLength;
@@ -11,7 +9,7 @@ use serde::Serialize;
 
 use super::comparison::{Outcome, Unproven};
 use super::fix::{Fix, IDS_MAX, for_table};
-use super::verdict::{OLDER, PROBABLY_LOST, PRUNED};
+use super::reason::Reason;
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
 use crate::config::Loaded;
@@ -85,16 +83,16 @@ impl Report {
         };
         let events = outcome.events.drain(..).map(with_step).collect();
         let unproven = if args.strict {
-            Some(outcome.unproven.values().sum())
+            Some(outcome.unproven.total())
         } else {
-            outcome.unproven.get(PROBABLY_LOST).copied()
+            Some(outcome.unproven.of(Reason::ProbablyLost)).filter(|events| *events > 0)
         };
         let unproven_events = std::mem::take(&mut outcome.unproven_events);
         Ok(Self {
             handled: outcome.handled,
-            waiting: outcome.waiting.values().sum(),
+            waiting: outcome.waiting.total(),
             missing: outcome.missing.len(),
-            unknown: outcome.unknown.values().sum(),
+            unknown: outcome.unknown.total(),
             events,
             next_steps: std::mem::take(&mut fix.commands),
             queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
@@ -113,7 +111,7 @@ impl Report {
 
     /// The last line of the output, which says what the comparison has not proved.
     pub(super) fn unproven(&self) -> Option<String> {
-        let events = Some(parts(&self.outcome.unproven)).filter(|events| !events.is_empty());
+        let events = Some(self.outcome.unproven.describe()).filter(|events| !events.is_empty());
         let all: Vec<_> = events.into_iter().chain(self.outcome.doubts.iter().cloned()).collect();
         let advice = if self.failing.is_some() { "" } else { " (--strict would fail)" };
         (!all.is_empty()).then(|| escape(&format!("unproven{advice}: {}", all.join(". Also, "))))
@@ -126,9 +124,9 @@ impl Report {
             .and_then(|(first, last)| Some(format!("between {} and {}", second(first)?, second(last)?)));
         let mut lines = vec![
             ("handled", self.handled, String::new()),
-            ("waiting", self.waiting, parts(&self.outcome.waiting)),
+            ("waiting", self.waiting, self.outcome.waiting.describe()),
             ("missing", self.missing, period.unwrap_or_default()),
-            ("unknown", self.unknown, parts(&self.outcome.unknown)),
+            ("unknown", self.unknown, self.outcome.unknown.describe()),
         ];
         if let Some(Queue { messages, parked }) = self.queue {
             lines.push(("queue", messages, format!("and {} in the parking queue", HumanCount(parked))));
@@ -143,7 +141,7 @@ impl Report {
         if let Some(failing) = self.failing.as_ref().filter(|failing| failing.unproven > 0) {
             let cells = |event: &Unproven| {
                 let [id, message_id] = [&event.id, &event.message_id].map(|id| escape_or_dash(id.as_deref()));
-                vec![id, message_id, event.reason.to_owned()]
+                vec![id, message_id, event.reason.text().to_owned()]
             };
             let rows: Vec<_> = failing.unproven_events.iter().map(cells).collect();
             let gap = if self.events.is_empty() { "\n" } else { "" };
@@ -161,19 +159,19 @@ impl Report {
         scan: &Scan<'_>,
         inbox: &InboxLookup<'_>,
     ) -> Vec<String> {
-        let mut remarks = Vec::new();
+        let (mut remarks, unknown) = (Vec::new(), &self.outcome.unknown);
         let mut add = |applies: bool, remark: &str| remarks.extend(applies.then(|| remark.to_owned()));
         add(
             self.handled + self.waiting + self.missing + self.unknown == 0,
             "the outbox has no event that matches the filters and --bind, so nothing was compared",
         );
         add(
-            [PRUNED, PROBABLY_LOST].iter().any(|why| self.outcome.unknown.contains_key(why))
+            unknown.of(Reason::PossiblyPruned) + unknown.of(Reason::ProbablyLost) > 0
                 && !inbox.knows_window(),
             "more events may be unknown than necessary, because the role may not read postrider.inbox_window",
         );
         add(
-            args.strict && self.outcome.unknown.contains_key(OLDER),
+            args.strict && unknown.of(Reason::OlderThanRelay) > 0,
             "to leave out the rows from before the relay, give --since with the time of its set-up, which is created_at \
              in postrider.relay",
         );
@@ -233,10 +231,4 @@ impl Report {
         }
         remarks
     }
-}
-
-/// For example, `2 deferred, 1 quarantined`.
-fn parts(counts: &BTreeMap<&str, u64>) -> String {
-    let parts = counts.iter().map(|(why, number)| format!("{} {why}", HumanCount(*number)));
-    parts.collect::<Vec<_>>().join(", ")
 }

@@ -1,7 +1,14 @@
-//! Decides how one event counts, from its evidence alone.
+//! Decides how one event counts, from its evidence alone and without I/O.
+//!
+//! If the inbox has the event's id, its record decides. Otherwise the event is missing only if nothing else explains its
+//! absence: it was not withdrawn, the relay no longer has it, and the inbox cannot have handled and pruned it.
+//!
+//! The last question compares the time at which the event was sent with the oldest time that the inbox remembers. Nothing
+//! records when an event was sent, so [`Times`] estimates it.
 
 use postrider_postgres::internal::operator::{Age, InboxState, Retained, Standing};
 
+use super::reason::Reason;
 use crate::commands::find::State;
 
 const SECOND_US: i64 = 1_000_000;
@@ -10,23 +17,18 @@ const DRIFT_US: i64 = 300 * SECOND_US;
 /// An application sets the event time. Without a zone it may be a local time, which is up to 14 hours ahead of UTC.
 const EVENT_TIME_MARGIN_US: i64 = 15 * 3600 * SECOND_US;
 
-pub(super) const PRUNED: &str = "possibly pruned from the inbox";
-/// Only the margins keep such an event from being missing. It causes exit code 1 even without `--strict`.
-pub(super) const PROBABLY_LOST: &str = "probably lost, or pruned by a different clock";
-pub(super) const OLDER: &str = "possibly older than the relay";
-
-/// How an event counts. The texts complete a phrase such as "3 deferred".
+/// How an event counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The consumer is not to get it.
     Unexpected,
     Handled,
     /// The relay or the inbox can still deliver it.
-    Waiting(&'static str),
+    Waiting(Reason),
     /// It counts as waiting, but nothing proves that its message still exists.
-    Unconfirmed(&'static str),
+    Unconfirmed(Reason),
     Missing,
-    Unknown(&'static str),
+    Unknown(Reason),
 }
 
 impl Verdict {
@@ -82,40 +84,103 @@ pub(super) struct Absent {
     pub(super) retained: Option<Retained>,
 }
 
-pub(super) fn judge(evidence: &Evidence) -> Verdict {
-    // The row was not written before this time, as the inbox's clock reads it now.
-    let Age { inserted_us, committed_us, event_us } = evidence.age;
-    let written_us = inserted_us.or(committed_us).or(event_us.map(|us| us - EVENT_TIME_MARGIN_US));
-    let written_us = written_us.map(|us| us - evidence.skew_us);
-    match evidence.record {
-        // Neither fact suffices, because a row or a setting can change, and a clock can be set.
-        Record::Present {
-            state: InboxState::Completed,
-            completed_us: Some(completed_us),
-            has_other_body: true,
-        } if written_us.is_some_and(|us| completed_us + SECOND_US < us) => {
-            Verdict::Unknown("with the id of an earlier message")
+/// Three estimates, each for another question. They are on the inbox's clock, and `None` if the row has no time at all.
+///
+/// A row's age comes from the best of the times in [`Age`]. The measured skew has no sign, so it is always subtracted.
+struct Times {
+    /// The row was not written before this time, so a message that was completed earlier is another one. This leaves out
+    /// [`DRIFT_US`], because a different body must confirm the suspicion, and an id can be reused within minutes.
+    written_us: Option<i64>,
+    /// When the event was sent if all times are right. If the inbox does not remember this time, the event's absence is normal.
+    probably_sent_us: Option<i64>,
+    /// The event was not sent before this time, even with a local event time and a clock that was set. Only if the inbox
+    /// remembers this time does the event's absence prove its loss.
+    earliest_sent_us: Option<i64>,
+}
+
+impl Times {
+    /// A timer is sent at `due_us`, or when it is written if that is later.
+    fn estimate(evidence: &Evidence, due_us: Option<i64>) -> Self {
+        let Age { inserted_us, committed_us, event_us } = evidence.age;
+        let recorded_us = inserted_us.or(committed_us);
+        let stated_us = recorded_us.or(event_us);
+        let earliest_us = recorded_us.or(event_us.map(|us| us - EVENT_TIME_MARGIN_US));
+        let at_inbox = |time_us: Option<i64>| time_us.map(|us| us.saturating_sub(evidence.skew_us));
+        Self {
+            written_us: at_inbox(earliest_us),
+            probably_sent_us: at_inbox(stated_us.max(due_us)),
+            earliest_sent_us: at_inbox(earliest_us.max(due_us)).map(|us| us.saturating_sub(DRIFT_US)),
         }
-        Record::Present { state, .. } => match state {
-            InboxState::Completed => Verdict::Handled,
-            InboxState::Deferred => Verdict::Waiting("deferred"),
-            InboxState::Mismatch => Verdict::Unconfirmed("stopped as a mismatch"),
-            InboxState::Failed => Verdict::Unconfirmed("failed"),
-            InboxState::Begun => Verdict::Unconfirmed("in progress"),
-        },
-        Record::Absent(event) => {
-            let sent_us = written_us.max(event.due_us.map(|us| us.saturating_sub(evidence.skew_us)));
-            let is_pruned = |sent_us| event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us));
-            let stated_us = inserted_us.or(committed_us).or(event_us).max(event.due_us);
-            let stated_us = stated_us.map(|us| us.saturating_sub(evidence.skew_us));
-            match (
-                judge_absent(&event, is_pruned(stated_us)),
-                is_pruned(sent_us.map(|us| us.saturating_sub(DRIFT_US))),
-            ) {
-                (Verdict::Missing, true) => Verdict::Unknown(PROBABLY_LOST),
-                (verdict, _) => verdict,
+    }
+}
+
+pub(super) fn judge(evidence: &Evidence) -> Verdict {
+    match evidence.record {
+        Record::Present { state, completed_us, has_other_body } => {
+            let written_us = Times::estimate(evidence, None).written_us;
+            let is_earlier =
+                completed_us.zip(written_us).is_some_and(|(done, written)| done + SECOND_US < written);
+            // Neither fact suffices, because a row or a setting can change, and a clock can be set.
+            judge_present(state, is_earlier && has_other_body)
+        }
+        Record::Absent(event) => judge_absent(&event, &Times::estimate(evidence, event.due_us)),
+    }
+}
+
+fn judge_present(state: InboxState, is_other_message: bool) -> Verdict {
+    match state {
+        InboxState::Completed if is_other_message => Verdict::Unknown(Reason::ReusedId),
+        InboxState::Completed => Verdict::Handled,
+        InboxState::Deferred => Verdict::Waiting(Reason::Deferred),
+        InboxState::Mismatch => Verdict::Unconfirmed(Reason::Mismatch),
+        InboxState::Failed => Verdict::Unconfirmed(Reason::Failed),
+        InboxState::Begun => Verdict::Unconfirmed(Reason::InProgress),
+    }
+}
+
+fn judge_absent(event: &Absent, times: &Times) -> Verdict {
+    let stored = |reason| {
+        if event.is_stored_for_others {
+            Verdict::Unconfirmed(Reason::StoredForOthers)
+        } else {
+            Verdict::Waiting(reason)
+        }
+    };
+    match (event.state, event.standing) {
+        (State::Filtered, _) if event.may_have_changed && !event.is_cancelled => {
+            Verdict::Unknown(Reason::FilteredSinceUpdate)
+        }
+        (State::Cancelled | State::Discarded | State::Filtered, _) => Verdict::Unexpected,
+        // `find` cannot say whether such an event was sent in spite of its cancellation.
+        (State::Unknown, _) if event.is_cancelled || event.is_stored => Verdict::Unexpected,
+        (State::Waiting, _) => stored(Reason::Spilled),
+        (State::Scheduled, _) => stored(Reason::Scheduled),
+        (State::Quarantined, _) => stored(Reason::Quarantined),
+        (State::Pending, _) | (State::Unknown, Standing::Ahead) => {
+            if event.is_outstanding {
+                Verdict::Waiting(Reason::Pending)
+            } else {
+                Verdict::Unconfirmed(Reason::PendingOrSent)
             }
         }
+        (State::Delivered | State::Unknown, _) => {
+            doubt_about_loss(event, times).map_or(Verdict::Missing, Verdict::Unknown)
+        }
+    }
+}
+
+/// Why an event that neither the relay nor the inbox has may not be lost. A stored row proves that the relay has read the event.
+fn doubt_about_loss(event: &Absent, times: &Times) -> Option<Reason> {
+    let may_be_pruned = |sent_us| event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us));
+    let is_due = event.due_us.is_none_or(|due_us| due_us <= event.now_us);
+    match (event.standing, event.is_stored) {
+        (Standing::Older, false) => Some(Reason::OlderThanRelay),
+        _ if may_be_pruned(times.probably_sent_us) => Some(Reason::PossiblyPruned),
+        _ if !event.has_id => Some(Reason::WithoutId),
+        (Standing::Updated, false) if event.has_filter => Some(Reason::FilteredBeforeUpdate),
+        (_, false) if !is_due => Some(Reason::NotDue),
+        _ if may_be_pruned(times.earliest_sent_us) => Some(Reason::ProbablyLost),
+        _ => None,
     }
 }
 
@@ -125,43 +190,6 @@ fn may_be_pruned(Retained { oldest_us, window_from_us }: Retained, sent_us: Opti
         Some(sent_us) => sent_us < oldest_us.min(window_from_us),
         // Pruning always leaves a row from before the window.
         None => oldest_us <= window_from_us,
-    }
-}
-
-fn judge_absent(event: &Absent, may_be_pruned: bool) -> Verdict {
-    let stored = |why| {
-        if event.is_stored_for_others {
-            Verdict::Unconfirmed("stored for other routes")
-        } else {
-            Verdict::Waiting(why)
-        }
-    };
-    match (event.state, event.standing) {
-        (State::Filtered, _) if event.may_have_changed && !event.is_cancelled => {
-            Verdict::Unknown("possibly filtered only since an update")
-        }
-        (State::Cancelled | State::Discarded | State::Filtered, _) => Verdict::Unexpected,
-        // `find` cannot say whether such an event was sent in spite of its cancellation.
-        (State::Unknown, _) if event.is_cancelled || event.is_stored => Verdict::Unexpected,
-        (State::Waiting, _) => stored("spilled"),
-        (State::Scheduled, _) => stored("scheduled"),
-        (State::Quarantined, _) => stored("quarantined"),
-        (State::Pending, _) | (State::Unknown, Standing::Ahead) => {
-            if event.is_outstanding {
-                Verdict::Waiting("pending")
-            } else {
-                Verdict::Unconfirmed("pending or sent")
-            }
-        }
-        (_, Standing::Older) if !event.is_stored => Verdict::Unknown(OLDER),
-        _ if may_be_pruned => Verdict::Unknown(PRUNED),
-        _ if !event.has_id => Verdict::Unknown("without an id"),
-        _ if event.is_stored => Verdict::Missing,
-        (_, Standing::Updated) if event.has_filter => Verdict::Unknown("possibly filtered before an update"),
-        _ if event.due_us.is_some_and(|due_us| due_us > event.now_us) => {
-            Verdict::Unknown("not due, and not stored")
-        }
-        _ => Verdict::Missing,
     }
 }
 

@@ -165,13 +165,18 @@ fn a_loss_within_the_margins_is_probably_lost() {
     let retained = Some(Retained { oldest_us: NOW_US - 22 * HOUR_US, window_from_us: NOW_US - 22 * HOUR_US });
     let (state, standing, any) = (State::Delivered, Standing::Other, History::new(0).absent());
     let record = Record::Absent(Absent { state, standing, has_id: true, due_us: None, retained, ..any });
-    for (hours, expected) in
-        [(6, Verdict::Missing), (9, Verdict::Unknown(PROBABLY_LOST)), (23, Verdict::Unknown(PRUNED))]
-    {
+    for (hours, expected) in [
+        (6, Verdict::Missing),
+        (9, Verdict::Unknown(Reason::ProbablyLost)),
+        (23, Verdict::Unknown(Reason::PossiblyPruned)),
+    ] {
         let age = Age { event_us: Some(NOW_US - hours * HOUR_US), ..Age::default() };
         assert_eq!(judge(&Evidence { age, skew_us: 0, record }), expected, "{hours} hours ago");
     }
     // The inbox's clock is three seconds behind, so it has pruned an event that seems newer than its oldest row.
     let age = Age { committed_us: Some(NOW_US - 22 * HOUR_US + SECOND_US), ..Age::default() };
-    assert_eq!(judge(&Evidence { age, skew_us: 3 * SECOND_US, record }), Verdict::Unknown(PRUNED));
+    assert_eq!(
+        judge(&Evidence { age, skew_us: 3 * SECOND_US, record }),
+        Verdict::Unknown(Reason::PossiblyPruned)
+    );
 }
