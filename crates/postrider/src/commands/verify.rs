@@ -4,8 +4,10 @@
 
 mod comparison;
 mod doubts;
+mod examination;
 mod expected;
 mod fix;
+mod outcome;
 mod reason;
 mod report;
 mod verdict;

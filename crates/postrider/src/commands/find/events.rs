@@ -26,7 +26,6 @@ pub(in crate::commands) struct MappedRow {
     event: Event,
     aggregate: Option<AggregateKey>,
     due_us: Option<i64>,
-    pub(in crate::commands) is_filtered: bool,
 }
 
 impl RowReader {
@@ -44,7 +43,7 @@ impl RowReader {
             (change, due_us) = self.unfiltered.map(row, Position::default(), committed_us)?;
         }
         let (event, aggregate) = from_row(row, change, due_us, now_us, self.with_payload);
-        Ok(MappedRow { event, aggregate, due_us, is_filtered })
+        Ok(MappedRow { event: Event { is_filtered, ..event }, aggregate, due_us })
     }
 }
 
@@ -63,7 +62,7 @@ pub(in crate::commands) async fn collect(
         stored.entry(row.outbox_id.as_deref()).or_default().push(row);
     }
     let mut events = Vec::new();
-    for (row, MappedRow { mut event, aggregate, due_us, is_filtered }) in found.rows.iter().zip(mapped) {
+    for (row, MappedRow { mut event, aggregate, due_us }) in found.rows.iter().zip(mapped) {
         // Several tables can use the same id, and a recovery can store an event again.
         let key = aggregate.as_ref().map(AggregateHash::of);
         let is_own = |other: &mut &StoredEvent| {
@@ -74,7 +73,7 @@ pub(in crate::commands) async fn collect(
         let own: Vec<_> = candidates.map(|rows| rows.extract_if(.., is_own).collect()).unwrap_or_default();
         if let Some(own) = own.last() {
             apply_stored(&mut event, own, found.now_us);
-        } else if is_filtered && row.proof != RowProof::Marked {
+        } else if event.is_filtered && row.proof != RowProof::Marked {
             event.state = State::Filtered;
             "the row does not match outbox.only; if that column has changed since the insert, the event may have been sent".clone_into(&mut event.detail);
             event.next_step = Some(format!("to send it anyway: {REPLAY} --include-filtered"));

@@ -1,65 +1,37 @@
-//! Collects the evidence for each event and counts the verdicts, one page at a time. Only the events that the inbox lacks are
-//! examined as `find` does, which costs far more.
+//! Collects the evidence for each event and has it judged, one page at a time.
+//!
+//! Each row becomes a [`Candidate`], whose messages are looked up in the inbox. Only an event that the inbox lacks is
+//! examined further, and becomes a [`Case`].
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::Admin;
-use postrider_postgres::internal::operator::{InboxLookup, InboxState, InboxTrace, Page, Scan, ScannedRow};
-use serde::Serialize;
+use postrider_postgres::internal::operator::{InboxLookup, InboxState, InboxTrace, Page, Retained, Scan};
 
 use super::doubts::Doubts;
-use super::expected::{Expected, Subscription};
-use super::fix::MissingEvents;
-use super::reason::{Counts, Reason};
+use super::examination::{Case, Examiner};
+use super::expected::{Candidate, Subscription};
+use super::outcome::{Outcome, Shown};
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
-use crate::commands::find::events::{self, RowReader};
-use crate::commands::find::{Event, outstanding_events};
 use crate::config::Config;
 
 const GRACE_POLL: Duration = Duration::from_millis(250);
 
-/// The result of a comparison.
-#[derive(Default)]
-pub(super) struct Outcome {
-    pub(super) handled: u64,
-    pub(super) waiting: Counts,
-    pub(super) unknown: Counts,
-    /// The waiting and unknown events that do not pass `--strict`.
-    pub(super) unproven: Counts,
-    /// The first of them, up to `--limit`. Without `--strict`, only those that cause exit code 1.
-    pub(super) unproven_events: Vec<Unproven>,
-    pub(super) missing: MissingEvents,
-    /// The latest missing events, up to `--limit`, each with the number of its table and its value for `--id`.
-    pub(super) events: Vec<(Event, usize, String)>,
-    /// Why the comparison as a whole proves nothing.
-    pub(super) doubts: Vec<String>,
-}
-
-/// An element of `unproven_events` in the output of `--json`.
-#[derive(Serialize)]
-pub(super) struct Unproven {
-    pub(super) id: Option<String>,
-    pub(super) message_id: Option<String>,
-    pub(super) reason: Reason,
-}
+/// The inbox's records by message id.
+type Traces = HashMap<String, InboxTrace>;
 
 pub(super) struct Comparison<'a> {
-    admin: &'a Admin,
     config: &'a Config,
+    args: &'a Verify,
     scan: &'a Scan<'a>,
     inbox: &'a InboxLookup<'a>,
     subscription: Subscription<'a>,
-    reader: RowReader,
-    limit: usize,
-    is_strict: bool,
+    examiner: Examiner<'a>,
     skew_us: i64,
     /// Until this time, the comparison waits for an event that the consumer has not completed.
     grace_until: Instant,
-    /// This becomes false if the relay at `http.listen` does not answer, so that later pages do not wait for it.
-    asks_relay: Cell<bool>,
     doubts: Doubts,
     outcome: Outcome,
 }
@@ -75,17 +47,14 @@ impl<'a> Comparison<'a> {
     ) -> anyhow::Result<Self> {
         let types = if args.strict { &args.filter.types[..] } else { &[] };
         Ok(Self {
-            admin,
             config,
+            args,
             scan,
             inbox,
             subscription: Subscription::new(config, &args.bind, types),
-            reader: RowReader::new(config, false),
-            limit: args.limit as usize,
-            is_strict: args.strict,
+            examiner: Examiner::new(admin, config, scan),
             skew_us: inbox.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
-            asks_relay: Cell::new(true),
             doubts: Doubts::default(),
             outcome: Outcome::default(),
         })
@@ -96,154 +65,126 @@ impl<'a> Comparison<'a> {
     }
 
     pub(super) async fn add(&mut self, page: &Page) -> anyhow::Result<()> {
-        let rows = self.scan.read(page, |row, scanned, now_us| {
-            self.subscription.expected(row, &scanned, now_us).map(|expected| (scanned, expected))
+        let candidates = self.scan.read(page, |outbox_row, row, now_us| {
+            self.subscription.expected(outbox_row, &row, now_us).map(|expected| Candidate { row, expected })
         });
-        let rows = rows.await?.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && (rows.len() as u64) < page.rows;
-        for (row, expected) in &rows {
-            self.doubts.observe(row, expected);
+        let candidates = candidates.await?.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && (candidates.len() as u64) < page.rows;
+        for candidate in &candidates {
+            self.doubts.observe(candidate);
         }
         let (wanted, rejected): (Vec<_>, Vec<_>) =
-            rows.into_iter().partition(|(_, expected)| expected.is_wanted);
-        if self.subscription.has_unmatched() && self.doubts.received_but_rejected.is_none() {
-            self.doubts.received_but_rejected = self.traces(&rejected).await?.into_keys().min();
-        }
-        for (row, expected) in &rejected {
-            self.count(row, expected, Verdict::Unexpected);
-        }
-
-        let traces = self.settled_traces(&wanted).await?;
-        let mut absent = HashMap::new();
-        for (row, expected) in wanted {
-            let found = expected.messages.iter().filter_map(|it| Some((traces.get(&it.id)?, it.sha256)));
-            match found.max() {
-                Some((trace, sha256)) => {
-                    self.count(&row, &expected, self.judge(&row, present(trace, sha256)));
-                }
-                None => drop(absent.insert(row.key.clone(), (row, expected))),
-            }
-        }
-        if absent.is_empty() { Ok(()) } else { self.add_absent(page, &absent).await }
+            candidates.into_iter().partition(|it| it.expected.is_wanted);
+        self.add_rejected(&rejected).await?;
+        let absent = self.add_present(wanted).await?;
+        if absent.is_empty() { Ok(()) } else { self.add_absent(page, absent).await }
     }
 
-    async fn traces(&self, rows: &[(ScannedRow, Expected)]) -> anyhow::Result<HashMap<String, InboxTrace>> {
-        let ids: Vec<_> =
-            rows.iter().flat_map(|(_, expected)| &expected.messages).map(|it| &*it.id).collect();
+    /// Counts the events that the options leave out.
+    async fn add_rejected(&mut self, rejected: &[Candidate]) -> anyhow::Result<()> {
+        if self.subscription.has_unmatched() && self.doubts.received_but_rejected.is_none() {
+            self.doubts.received_but_rejected = self.traces(rejected).await?.into_keys().min();
+        }
+        for candidate in rejected {
+            self.outcome.count(candidate, Verdict::Unexpected, self.args);
+        }
+        Ok(())
+    }
+
+    /// Counts the events that the inbox has, and returns the others.
+    async fn add_present(&mut self, wanted: Vec<Candidate>) -> anyhow::Result<Vec<Candidate>> {
+        let traces = self.settled_traces(&wanted).await?;
+        let mut absent = Vec::new();
+        for candidate in wanted {
+            let messages = candidate.expected.messages.iter();
+            match messages.filter_map(|it| Some((traces.get(&it.id)?, it.sha256))).max() {
+                Some((trace, sha256)) => {
+                    let verdict = self.judge(&candidate, present(trace, sha256));
+                    self.outcome.count(&candidate, verdict, self.args);
+                }
+                None => absent.push(candidate),
+            }
+        }
+        Ok(absent)
+    }
+
+    /// Counts the events that the inbox lacks.
+    async fn add_absent(&mut self, page: &Page, absent: Vec<Candidate>) -> anyhow::Result<()> {
+        let rows = absent.len();
+        let cases = self.examiner.examine(page, absent).await?;
+        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && cases.len() < rows;
+        // A stored message has another id than its row if it was corrected, or if the configuration has changed.
+        let stored = cases.iter().map(|case| &case.event).filter(|event| event.stored_at.is_some());
+        let stored_ids: Vec<_> = stored.filter_map(|event| event.message_id.as_deref()).collect();
+        let traces = self.inbox.traces(&stored_ids).await?;
+        let retained = self.inbox.retained().await?;
+        for case in cases {
+            match self.judge_case(&case, &traces, retained) {
+                Verdict::Missing => self.add_missing(page.table, case),
+                verdict => self.outcome.count(&case.candidate, verdict, self.args),
+            }
+        }
+        self.outcome.keep_latest(self.args.limit as usize);
+        Ok(())
+    }
+
+    fn add_missing(&mut self, table: usize, Case { candidate, event, .. }: Case) {
+        let aggregate = (event.aggregate_type.as_deref(), event.aggregate_id.as_deref());
+        let aggregate = self.config.outbox.ordered.then_some(aggregate);
+        self.outcome.missing.add(table, &candidate, aggregate, event.is_filtered);
+        self.outcome.shown.push(Shown { event, table, id: candidate.row.id.unwrap_or_default() });
+    }
+
+    async fn traces(&self, candidates: &[Candidate]) -> anyhow::Result<Traces> {
+        let ids: Vec<_> = candidates.iter().flat_map(|it| &it.expected.messages).map(|it| &*it.id).collect();
         Ok(self.inbox.traces(&ids).await?)
     }
 
     /// Like [`Self::traces`], but waits for the events that may be on their way.
-    async fn settled_traces(
-        &self,
-        rows: &[(ScannedRow, Expected)],
-    ) -> anyhow::Result<HashMap<String, InboxTrace>> {
+    async fn settled_traces(&self, candidates: &[Candidate]) -> anyhow::Result<Traces> {
         loop {
-            let traces = self.traces(rows).await?;
-            let is_settled = |(_, expected): &(_, Expected)| {
-                expected
-                    .messages
-                    .iter()
-                    .filter_map(|it| traces.get(&it.id))
-                    .any(|it| it.state >= InboxState::Deferred)
+            let traces = self.traces(candidates).await?;
+            let is_settled = |candidate: &Candidate| {
+                let mut found = candidate.expected.messages.iter().filter_map(|it| traces.get(&it.id));
+                found.any(|trace| trace.state >= InboxState::Deferred)
             };
-            if Instant::now() >= self.grace_until || rows.iter().all(is_settled) {
+            if Instant::now() >= self.grace_until || candidates.iter().all(is_settled) {
                 return Ok(traces);
             }
             tokio::time::sleep(GRACE_POLL).await;
         }
     }
 
-    /// Counts the events that the inbox lacks. `absent` has them by the keys of their rows.
-    async fn add_absent(
-        &mut self,
-        page: &Page,
-        absent: &HashMap<String, (ScannedRow, Expected)>,
-    ) -> anyhow::Result<()> {
-        let ask_relay = async || {
-            let answer = if self.asks_relay.get() { outstanding_events(self.config).await } else { None };
-            self.asks_relay.set(answer.is_some());
-            answer
-        };
-        let mut mapped = Vec::new();
-        let (found, examined) = self
-            .scan
-            .examine(page, absent.keys(), |row, now_us| mapped.push(self.reader.read(row, now_us)), ask_relay)
-            .await?;
-        self.doubts.has_moved_rows |= self.scan.is_keyless(page) && examined.len() < absent.len();
-        let mapped = mapped.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-        let is_filtered: Vec<_> = mapped.iter().map(|row| row.is_filtered).collect();
-        let mut events = events::collect(self.admin, self.config, &found, mapped, false).await?;
-        events.retain(|event| event.in_outbox);
-        // A stored message has another id than its row if it was corrected, or if the configuration has changed.
-        let stored = events.iter().filter(|event| event.stored_at.is_some());
-        let stored_ids: Vec<_> = stored.filter_map(|event| event.message_id.as_deref()).collect();
-        let traces = self.inbox.traces(&stored_ids).await?;
-        let retained = self.inbox.retained().await?;
-
-        for (at, event) in events.into_iter().enumerate() {
-            let (found_row, examined) = (&found.rows[at], &examined[at]);
-            let (row, expected) = &absent[&examined.key];
-            let is_for_others = !event.routes.is_empty()
-                && !event.routes.iter().any(|route| self.subscription.matches(&route.routing_key));
-            let absent = Absent {
-                state: event.state,
-                standing: examined.standing,
-                is_stored: event.stored_at.is_some(),
-                is_stored_for_others: event.stored_at.is_some() && is_for_others,
-                is_outstanding: examined.is_outstanding,
-                is_cancelled: found_row.is_cancelled_before(expected.due_us),
-                has_id: row.id.as_ref().is_some_and(|id| !id.is_empty()),
-                has_filter: !self.config.outbox.only.is_empty(),
-                may_have_changed: examined.may_have_changed,
-                due_us: expected.due_us,
-                now_us: found.now_us,
-                retained,
-            };
-            let verdict = match event.message_id.as_ref().and_then(|id| traces.get(id)) {
-                Some(trace) => self.judge(row, present(trace, None)),
-                None if is_for_others && expected.lacks_key => Verdict::Unexpected,
-                None => self.judge(row, Record::Absent(absent)),
-            };
-            if verdict == Verdict::Missing {
-                let aggregate = Some(&event).filter(|_| self.config.outbox.ordered);
-                let aggregate =
-                    aggregate.map(|it| (it.aggregate_type.as_deref(), it.aggregate_id.as_deref()));
-                self.outcome.missing.add(page.table, row, aggregate, expected, is_filtered[at]);
-                self.outcome.events.push((event, page.table, row.id.clone().unwrap_or_default()));
-            }
-            self.count(row, expected, verdict);
+    /// `traces` has the inbox's records of the stored messages.
+    fn judge_case(&self, case: &Case, traces: &Traces, retained: Option<Retained>) -> Verdict {
+        let Case { candidate, event, examined, .. } = case;
+        if let Some(trace) = event.message_id.as_ref().and_then(|id| traces.get(id)) {
+            return self.judge(candidate, present(trace, None));
         }
-        let events = &mut self.outcome.events;
-        events.sort_by(|(one, ..), (other, ..)| one.time.cmp(&other.time));
-        events.drain(..events.len().saturating_sub(self.limit));
-        Ok(())
+        let is_for_others = !event.routes.is_empty()
+            && !event.routes.iter().any(|route| self.subscription.matches(&route.routing_key));
+        if is_for_others && candidate.expected.lacks_key {
+            return Verdict::Unexpected;
+        }
+        let absent = Absent {
+            state: event.state,
+            standing: examined.standing,
+            is_stored: event.stored_at.is_some(),
+            is_stored_for_others: event.stored_at.is_some() && is_for_others,
+            is_outstanding: examined.is_outstanding,
+            is_cancelled: case.is_cancelled,
+            has_id: candidate.row.id.as_ref().is_some_and(|id| !id.is_empty()),
+            has_filter: !self.config.outbox.only.is_empty(),
+            may_have_changed: examined.may_have_changed,
+            due_us: candidate.expected.due_us,
+            now_us: case.now_us,
+            retained,
+        };
+        self.judge(candidate, Record::Absent(absent))
     }
 
-    fn judge(&self, row: &ScannedRow, record: Record) -> Verdict {
-        judge(&Evidence { age: row.age, skew_us: self.skew_us, record })
-    }
-
-    fn count(&mut self, row: &ScannedRow, expected: &Expected, verdict: Verdict) {
-        let outcome = &mut self.outcome;
-        let (counts, reason) = match verdict {
-            Verdict::Handled => return outcome.handled += 1,
-            Verdict::Missing => return,
-            Verdict::Unexpected => return outcome.missing.avoid(row),
-            Verdict::Waiting(reason) | Verdict::Unconfirmed(reason) => (&mut outcome.waiting, reason),
-            Verdict::Unknown(reason) => (&mut outcome.unknown, reason),
-        };
-        counts.add(reason);
-        outcome.missing.avoid(row);
-        if !verdict.is_accounted_for() {
-            outcome.unproven.add(reason);
-            if (self.is_strict || reason == Reason::ProbablyLost)
-                && outcome.unproven_events.len() < self.limit
-            {
-                let message_id = expected.messages.first().map(|message| message.id.clone());
-                outcome.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
-            }
-        }
+    fn judge(&self, candidate: &Candidate, record: Record) -> Verdict {
+        judge(&Evidence { age: candidate.row.age, skew_us: self.skew_us, record })
     }
 }
 

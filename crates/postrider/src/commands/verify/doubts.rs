@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use postrider_postgres::internal::operator::ScannedRow;
-
-use super::expected::{Expected, Subscription};
+use super::expected::{Candidate, Subscription};
 use crate::commands::inbox::quoted_list;
 
 /// What a comparison has observed.
@@ -21,7 +19,7 @@ pub(super) struct Doubts {
 }
 
 impl Doubts {
-    pub(super) fn observe(&mut self, row: &ScannedRow, expected: &Expected) {
+    pub(super) fn observe(&mut self, Candidate { row, expected }: &Candidate) {
         let is_unique =
             row.id.as_deref().is_some_and(is_uuid) || expected.messages.iter().all(|it| is_uuid(&it.id));
         self.has_plain_ids |= expected.is_wanted && !is_unique;

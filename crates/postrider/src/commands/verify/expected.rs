@@ -20,6 +20,12 @@ pub(super) struct Subscription<'a> {
     pub(super) unmatched_types: Vec<&'a str>,
 }
 
+/// An event to compare.
+pub(super) struct Candidate {
+    pub(super) row: ScannedRow,
+    pub(super) expected: Expected,
+}
+
 /// The messages of an event.
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about one event")]

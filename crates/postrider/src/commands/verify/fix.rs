@@ -11,7 +11,7 @@ use postrider_postgres::internal::operator::{Scan, ScannedRow};
 use postrider_relay::internal::{Quotes, ShellCommand};
 use postrider_relay::rfc3339_us;
 
-use super::expected::Expected;
+use super::expected::Candidate;
 
 /// Up to this many events are always named by their ids.
 const FEW: u64 = 50;
@@ -71,9 +71,8 @@ impl MissingEvents {
     pub(super) fn add(
         &mut self,
         table: usize,
-        row: &ScannedRow,
+        Candidate { row, expected }: &Candidate,
         aggregate: Option<(Option<&str>, Option<&str>)>,
-        expected: &Expected,
         is_filtered: bool,
     ) {
         let id = row.id.as_deref().unwrap_or_default();
@@ -222,6 +221,7 @@ fn by_ids<'a>(replay: &ShellCommand, ids: impl Iterator<Item = &'a str>) -> Vec<
 mod tests {
     use postrider_postgres::internal::operator::Age;
 
+    use super::super::expected::Expected;
     use super::*;
 
     fn row(event_type: &str, second: i64) -> ScannedRow {
@@ -237,7 +237,12 @@ mod tests {
     fn missing(count: i64) -> MissingEvents {
         let mut missing = MissingEvents::default();
         for second in 1..=count {
-            missing.add(0, &row("placed", second), None, &Expected::default(), false);
+            missing.add(
+                0,
+                &Candidate { row: row("placed", second), expected: Expected::default() },
+                None,
+                false,
+            );
         }
         missing
     }

@@ -7,8 +7,8 @@ use postrider_relay::internal::ShellCommand;
 use postrider_relay::rfc3339_us;
 use serde::Serialize;
 
-use super::comparison::{Outcome, Unproven};
 use super::fix::{Fix, IDS_MAX, for_table};
+use super::outcome::{Outcome, Shown, Unproven};
 use super::reason::Reason;
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
@@ -76,12 +76,12 @@ impl Report {
         };
         let replay = if needs.is_filtered { replay.flags("--include-filtered") } else { replay };
         let mut fix = outcome.missing.fix(scan, &replay).await?;
-        let with_step = |(mut event, table, id): (Event, usize, String)| {
+        let with_step = |Shown { mut event, table, id }| {
             let replay = if fix.names_tables { for_table(&replay, scan, table) } else { replay.clone() };
             event.next_step = Some(replay.option("--id", &id).to_string());
             event
         };
-        let events = outcome.events.drain(..).map(with_step).collect();
+        let events = outcome.shown.drain(..).map(with_step).collect();
         let unproven = if args.strict {
             Some(outcome.unproven.total())
         } else {
