@@ -119,7 +119,7 @@ impl Report {
 
     pub(super) fn page(&self) -> String {
         let second = |time_us| rfc3339_us(time_us).and_then(|time| Some(time.get(..19)?.to_owned() + "Z"));
-        let period = self.outcome.missing.period;
+        let period = self.outcome.missing.times();
         let period = period
             .and_then(|(first, last)| Some(format!("between {} and {}", second(first)?, second(last)?)));
         let mut lines = vec![
