@@ -171,6 +171,7 @@ impl<'a> Comparison<'a> {
             standing: examined.standing,
             is_stored: event.stored_at.is_some(),
             is_stored_for_others: event.stored_at.is_some() && is_for_others,
+            has_other_messages: candidate.expected.has_other_messages,
             is_outstanding: examined.is_outstanding,
             is_cancelled: case.is_cancelled,
             has_id: candidate.row.id.as_ref().is_some_and(|id| !id.is_empty()),

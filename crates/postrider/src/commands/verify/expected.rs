@@ -36,6 +36,8 @@ pub(super) struct Expected {
     pub(super) messages: Vec<ExpectedMessage>,
     /// One of them belongs to an additional route, which `replay --queue` does not send.
     pub(super) has_extra_route: bool,
+    /// The event has a message that does not match.
+    pub(super) has_other_messages: bool,
     /// The row gives no routing key, so only a stored message can say where the event went.
     pub(super) lacks_key: bool,
     pub(super) has_sequence_number: bool,
@@ -99,6 +101,7 @@ impl<'a> Subscription<'a> {
                 expected.lacks_key |= routing_key.is_none();
                 expected.has_sequence_number |= result.is_ok_and(has_sequence_number);
             } else {
+                expected.has_other_messages = true;
                 rejected.extend(id.map(|id| ExpectedMessage { id: id.to_owned(), sha256: None }));
             }
         }

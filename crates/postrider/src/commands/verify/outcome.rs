@@ -58,7 +58,7 @@ impl Outcome {
         self.missing.avoid(row);
         if !verdict.is_accounted_for() {
             self.unproven.add(reason);
-            let causes_failure = args.strict || reason == Reason::ProbablyLost;
+            let causes_failure = args.strict || reason.is_probably_lost();
             if causes_failure && self.unproven_events.len() < args.limit as usize {
                 let message_id = expected.messages.first().map(|message| message.id.clone());
                 self.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });

@@ -23,18 +23,26 @@ pub(super) enum Reason {
     StoredForOthers,
 
     // The evidence does not show whether the event is lost.
+    DiscardedForOthers,
     FilteredBeforeUpdate,
     FilteredSinceUpdate,
     NotDue,
     OlderThanRelay,
     PossiblyPruned,
-    /// Only the margins keep the event from being missing. It causes exit code 1 even without `--strict`.
+    /// Only the margins keep the event from being missing.
     ProbablyLost,
+    /// The timer would be missing, but it may have been sent before its due time.
+    ProbablyLostTimer,
     ReusedId,
     WithoutId,
 }
 
 impl Reason {
+    /// Such an event causes exit code 1 even without `--strict`.
+    pub(super) fn is_probably_lost(self) -> bool {
+        matches!(self, Self::ProbablyLost | Self::ProbablyLostTimer)
+    }
+
     /// Completes a phrase such as "3 deferred". It is also a value in the output of `--json`, so it must not change.
     pub(super) fn text(self) -> &'static str {
         match self {
@@ -48,12 +56,14 @@ impl Reason {
             Self::Mismatch => "stopped as a mismatch",
             Self::PendingOrSent => "pending or sent",
             Self::StoredForOthers => "stored for other routes",
+            Self::DiscardedForOthers => "discarded for other routes",
             Self::FilteredBeforeUpdate => "possibly filtered before an update",
             Self::FilteredSinceUpdate => "possibly filtered only since an update",
             Self::NotDue => "not due, and not stored",
             Self::OlderThanRelay => "possibly older than the relay",
             Self::PossiblyPruned => "possibly pruned from the inbox",
             Self::ProbablyLost => "probably lost, or pruned by a different clock",
+            Self::ProbablyLostTimer => "probably lost, or sent early and pruned",
             Self::ReusedId => "with the id of an earlier message",
             Self::WithoutId => "without an id",
         }
@@ -77,6 +87,10 @@ impl Counts {
 
     pub(super) fn of(&self, reason: Reason) -> u64 {
         self.0.get(&reason).copied().unwrap_or(0)
+    }
+
+    pub(super) fn probably_lost(&self) -> u64 {
+        self.0.iter().filter(|(reason, _)| reason.is_probably_lost()).map(|(_, events)| events).sum()
     }
 
     pub(super) fn total(&self) -> u64 {

@@ -85,7 +85,7 @@ impl Report {
         let unproven = if args.strict {
             Some(outcome.unproven.total())
         } else {
-            Some(outcome.unproven.of(Reason::ProbablyLost)).filter(|events| *events > 0)
+            Some(outcome.unproven.probably_lost()).filter(|events| *events > 0)
         };
         let unproven_events = std::mem::take(&mut outcome.unproven_events);
         Ok(Self {
@@ -166,8 +166,7 @@ impl Report {
             "the outbox has no event that matches the filters and --bind, so nothing was compared",
         );
         add(
-            unknown.of(Reason::PossiblyPruned) + unknown.of(Reason::ProbablyLost) > 0
-                && !inbox.knows_window(),
+            unknown.of(Reason::PossiblyPruned) + unknown.probably_lost() > 0 && !inbox.knows_window(),
             "more events may be unknown than necessary, because the role may not read postrider.inbox_window",
         );
         add(

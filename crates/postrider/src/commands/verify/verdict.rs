@@ -69,6 +69,8 @@ pub(super) struct Absent {
     pub(super) is_stored: bool,
     /// That row has only messages for other routes, so the one for this consumer may have been sent.
     pub(super) is_stored_for_others: bool,
+    /// The current configuration gives the event messages that this consumer does not get.
+    pub(super) has_other_messages: bool,
     /// The relay will still send the event, although it has not stored it.
     pub(super) is_outstanding: bool,
     /// The application has cancelled it before its due time.
@@ -84,32 +86,31 @@ pub(super) struct Absent {
     pub(super) retained: Option<Retained>,
 }
 
-/// Three estimates, each for another question. They are on the inbox's clock, and `None` if the row has no time at all.
+/// Three estimates of when the event was sent, from the most cautious to the most likely. They are on the inbox's clock, and
+/// `None` if the row has no such time.
 ///
 /// A row's age comes from the best of the times in [`Age`]. The measured skew has no sign, so it is always subtracted.
+#[expect(clippy::struct_field_names, reason = "the suffix is the unit")]
 struct Times {
-    /// The row was not written before this time, so a message that was completed earlier is another one. This leaves out
-    /// [`DRIFT_US`], because a different body must confirm the suspicion, and an id can be reused within minutes.
+    /// The row was not written before this time, even if its event time is a local time. No event is sent earlier.
     written_us: Option<i64>,
-    /// When the event was sent if all times are right. If the inbox does not remember this time, the event's absence is normal.
-    probably_sent_us: Option<i64>,
-    /// The event was not sent before this time, even with a local event time and a clock that was set. Only if the inbox
-    /// remembers this time does the event's absence prove its loss.
-    earliest_sent_us: Option<i64>,
+    /// The same, or the due time if that is later. An operator can send a timer before it is due, which leaves no trace.
+    unless_early_us: Option<i64>,
+    /// When the event was sent if it was not early and its event time is right. If the inbox does not remember this time,
+    /// the event's absence is normal.
+    likely_us: Option<i64>,
 }
 
 impl Times {
-    /// A timer is sent at `due_us`, or when it is written if that is later.
     fn estimate(evidence: &Evidence, due_us: Option<i64>) -> Self {
         let Age { inserted_us, committed_us, event_us } = evidence.age;
         let recorded_us = inserted_us.or(committed_us);
-        let stated_us = recorded_us.or(event_us);
-        let earliest_us = recorded_us.or(event_us.map(|us| us - EVENT_TIME_MARGIN_US));
+        let written_us = recorded_us.or(event_us.map(|us| us - EVENT_TIME_MARGIN_US));
         let at_inbox = |time_us: Option<i64>| time_us.map(|us| us.saturating_sub(evidence.skew_us));
         Self {
-            written_us: at_inbox(earliest_us),
-            probably_sent_us: at_inbox(stated_us.max(due_us)),
-            earliest_sent_us: at_inbox(earliest_us.max(due_us)).map(|us| us.saturating_sub(DRIFT_US)),
+            written_us: at_inbox(written_us),
+            unless_early_us: at_inbox(written_us.max(due_us)),
+            likely_us: at_inbox(recorded_us.or(event_us).max(due_us)),
         }
     }
 }
@@ -120,7 +121,8 @@ pub(super) fn judge(evidence: &Evidence) -> Verdict {
             let written_us = Times::estimate(evidence, None).written_us;
             let is_earlier =
                 completed_us.zip(written_us).is_some_and(|(done, written)| done + SECOND_US < written);
-            // Neither fact suffices, because a row or a setting can change, and a clock can be set.
+            // Neither fact suffices, because a row or a setting can change, and a clock can be set. Together they need no
+            // margin for drift, which would hide an id that is reused within minutes.
             judge_present(state, is_earlier && has_other_body)
         }
         Record::Absent(event) => judge_absent(&event, &Times::estimate(evidence, event.due_us)),
@@ -146,23 +148,29 @@ fn judge_absent(event: &Absent, times: &Times) -> Verdict {
             Verdict::Waiting(reason)
         }
     };
+    let unread = |reason| {
+        if event.is_outstanding {
+            Verdict::Waiting(reason)
+        } else {
+            Verdict::Unconfirmed(Reason::PendingOrSent)
+        }
+    };
     match (event.state, event.standing) {
         (State::Filtered, _) if event.may_have_changed && !event.is_cancelled => {
             Verdict::Unknown(Reason::FilteredSinceUpdate)
+        }
+        // The operator has discarded only the stored messages. Without other routes, these just have an outdated routing key.
+        (State::Discarded, _) if event.is_stored_for_others && event.has_other_messages => {
+            Verdict::Unknown(Reason::DiscardedForOthers)
         }
         (State::Cancelled | State::Discarded | State::Filtered, _) => Verdict::Unexpected,
         // `find` cannot say whether such an event was sent in spite of its cancellation.
         (State::Unknown, _) if event.is_cancelled || event.is_stored => Verdict::Unexpected,
         (State::Waiting, _) => stored(Reason::Spilled),
-        (State::Scheduled, _) => stored(Reason::Scheduled),
+        (State::Scheduled, _) if event.is_stored => stored(Reason::Scheduled),
+        (State::Scheduled, _) => unread(Reason::Scheduled),
         (State::Quarantined, _) => stored(Reason::Quarantined),
-        (State::Pending, _) | (State::Unknown, Standing::Ahead) => {
-            if event.is_outstanding {
-                Verdict::Waiting(Reason::Pending)
-            } else {
-                Verdict::Unconfirmed(Reason::PendingOrSent)
-            }
-        }
+        (State::Pending, _) | (State::Unknown, Standing::Ahead) => unread(Reason::Pending),
         (State::Delivered | State::Unknown, _) => {
             doubt_about_loss(event, times).map_or(Verdict::Missing, Verdict::Unknown)
         }
@@ -172,14 +180,16 @@ fn judge_absent(event: &Absent, times: &Times) -> Verdict {
 /// Why an event that neither the relay nor the inbox has may not be lost. A stored row proves that the relay has read the event.
 fn doubt_about_loss(event: &Absent, times: &Times) -> Option<Reason> {
     let may_be_pruned = |sent_us| event.retained.is_some_and(|retained| may_be_pruned(retained, sent_us));
+    let with_drift = |time_us: Option<i64>| time_us.map(|us| us.saturating_sub(DRIFT_US));
     let is_due = event.due_us.is_none_or(|due_us| due_us <= event.now_us);
     match (event.standing, event.is_stored) {
         (Standing::Older, false) => Some(Reason::OlderThanRelay),
-        _ if may_be_pruned(times.probably_sent_us) => Some(Reason::PossiblyPruned),
+        _ if may_be_pruned(times.likely_us) => Some(Reason::PossiblyPruned),
         _ if !event.has_id => Some(Reason::WithoutId),
         (Standing::Updated, false) if event.has_filter => Some(Reason::FilteredBeforeUpdate),
         (_, false) if !is_due => Some(Reason::NotDue),
-        _ if may_be_pruned(times.earliest_sent_us) => Some(Reason::ProbablyLost),
+        _ if may_be_pruned(with_drift(times.unless_early_us)) => Some(Reason::ProbablyLost),
+        _ if may_be_pruned(with_drift(times.written_us)) => Some(Reason::ProbablyLostTimer),
         _ => None,
     }
 }
@@ -193,5 +203,7 @@ fn may_be_pruned(Retained { oldest_us, window_from_us }: Retained, sent_us: Opti
     }
 }
 
+#[cfg(test)]
+mod history;
 #[cfg(test)]
 mod tests;
