@@ -33,7 +33,9 @@ pub use compat::wait_for_backlogs;
 pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::scan::{Age, Examined, Page, Scan, ScannedRow, Selection, Standing};
 pub use find::{find_events, has_stored_events};
-pub use inbox_lookup::{InboxLookup, InboxState, InboxTrace, Retained, inbox_consumers, inbox_sources};
+pub use inbox_lookup::{
+    InboxLookup, InboxSources, InboxState, InboxTrace, Retained, inbox_consumers, inbox_sources,
+};
 pub use inbox_rows::{
     Remembered, has_inbox, inbox_discard, inbox_records, inbox_remember, inbox_retry, inbox_rows,
 };

@@ -1,6 +1,6 @@
 //! Looks up many message ids in one consumer's inbox, for `postrider verify`.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tokio_postgres::types::Type;
 
@@ -50,6 +50,24 @@ pub struct InboxTrace {
     pub completed_us: Option<i64>,
     /// The hash of its content. It is `None` if the record stands for any content.
     pub sha256: Option<[u8; 32]>,
+    /// False if the message has never arrived, and an operator has recorded it with [`super::inbox_remember`].
+    pub is_received: bool,
+}
+
+/// The sources under which an inbox has rows of one consumer. Both are empty if it has never seen the consumer.
+#[derive(Debug, Default)]
+pub struct InboxSources {
+    /// The sources from which the consumer has received messages, each with up to two of their ids.
+    pub received: BTreeMap<String, Vec<String>>,
+    /// The sources that have only records of [`super::inbox_remember`]. An operator may have mistyped them.
+    pub only_remembered: BTreeSet<String>,
+}
+
+impl InboxSources {
+    /// Whether the inbox has any row under this source.
+    pub fn contains(&self, source: &str) -> bool {
+        self.received.contains_key(source) || self.only_remembered.contains(source)
+    }
 }
 
 /// The completed rows that pruning cannot have deleted. The times are in microseconds since the Unix epoch.
@@ -68,17 +86,29 @@ pub async fn inbox_consumers(admin: &Admin) -> Result<Vec<String>, Error> {
     Ok(rows.iter().map(|row| row.get("name")).collect())
 }
 
-/// Returns the sources of a consumer's rows and deferred messages. There are none if the inbox has never seen the consumer.
-pub async fn inbox_sources(admin: &Admin, consumer: &str) -> Result<BTreeSet<String>, Error> {
+/// Returns the sources of a consumer's rows and deferred messages.
+pub async fn inbox_sources(admin: &Admin, consumer: &str) -> Result<InboxSources, Error> {
     let (operation, consumer) = (Operation::ReadInbox, [consumer]);
+    let mut sources = InboxSources::default();
     let statement = include_str!("inbox_lookup/sources.sql");
-    let mut rows = query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await?;
+    for row in query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await? {
+        match row.get::<_, Option<String>>("lowest_id") {
+            Some(lowest) => {
+                drop(sources.received.insert(row.get("name"), vec![lowest, row.get("highest_id")]))
+            }
+            None => drop(sources.only_remembered.insert(row.get("name"))),
+        }
+    }
     if may_exist(admin).await? {
         let statement = "select distinct source as name from postrider.inbox_deferred where consumer = $1";
         let deferred = query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await;
-        rows.extend(deferred.map_err(|error| with_select_grant(error, admin))?);
+        for row in deferred.map_err(|error| with_select_grant(error, admin))? {
+            let name: String = row.get("name");
+            sources.only_remembered.remove(&name);
+            sources.received.entry(name).or_default();
+        }
     }
-    Ok(rows.iter().map(|row| row.get("name")).collect())
+    Ok(sources)
 }
 
 /// The inbox of one consumer.
@@ -144,7 +174,10 @@ impl<'a> InboxLookup<'a> {
             let rows = query(include_str!("inbox_lookup/deferred.sql"), &parameters[..3]).await;
             for row in rows.map_err(|error| with_select_grant(error, self.admin))? {
                 let state = if row.get("is_mismatch") { InboxState::Mismatch } else { InboxState::Deferred };
-                add(row.get("message_id"), InboxTrace { state, completed_us: None, sha256: None });
+                add(
+                    row.get("message_id"),
+                    InboxTrace { state, completed_us: None, sha256: None, is_received: true },
+                );
             }
         }
         for row in query(include_str!("inbox_lookup/by_ids.sql"), &parameters).await? {
@@ -154,7 +187,8 @@ impl<'a> InboxLookup<'a> {
                 _ => InboxState::Begun,
             };
             let sha256 = row.get::<_, Option<&[u8]>>("sha256").and_then(|hash| hash.try_into().ok());
-            add(row.get("message_id"), InboxTrace { state, completed_us: row.get("completed_us"), sha256 });
+            let (completed_us, is_received) = (row.get("completed_us"), row.get("is_received"));
+            add(row.get("message_id"), InboxTrace { state, completed_us, sha256, is_received });
         }
         Ok(traces)
     }

@@ -7,6 +7,7 @@ mod doubts;
 mod examination;
 mod expected;
 mod fix;
+mod inbox;
 mod outcome;
 mod reason;
 mod report;
@@ -15,17 +16,17 @@ mod verdict;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
-use postrider_postgres::internal::operator::{self, InboxLookup, Scan, Selection};
+use postrider_postgres::internal::operator::{self, Scan, Selection};
 use postrider_postgres::internal::preflight::{self, Intent};
 use postrider_postgres::internal::{EventFilter, Marking, doctor};
-use postrider_postgres::{Admin, Error, RelayTarget, Server};
+use postrider_postgres::{Admin, RelayTarget};
 use postrider_rabbitmq::internal::{QueueLength, queue_length};
 
 use self::comparison::Comparison;
+use self::doubts::refusal;
+use self::inbox::Inbox;
 use self::report::Report;
-use super::inbox::{quoted_list, unknown_consumer};
-use super::{check_event_times, connect_to_relay, exit_code, find, report_wait, selection};
+use super::{check_event_times, connect_to_relay, exit_code, find, selection};
 use crate::cli::Verify;
 use crate::config::{Config, ConfigError, Loaded, SecretUrl, build};
 use crate::output::progress::Progress;
@@ -47,10 +48,10 @@ pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<Exi
         return Err(refusal(collision).into());
     }
     let inbox_admin = match args.inbox_url.as_deref().or(loaded.inbox_url.as_ref().map(SecretUrl::expose)) {
-        Some(url) => connect_to_inbox(url).await?,
+        Some(url) => inbox::connect(url).await?,
         None => admin.clone(),
     };
-    let inbox = open_inbox(&inbox_admin, args).await?;
+    let inbox = Inbox::open(&inbox_admin, args).await?;
 
     let filter = selection::resolve(&admin, &target, &args.filter).await?;
     let default_until = match filter.until {
@@ -108,7 +109,7 @@ pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<Exi
     } else {
         print(&report.page())?;
     }
-    for remark in report.remarks(loaded, args, &scan, &inbox) {
+    for remark in report.remarks(loaded, args, &scan, &inbox.lookup) {
         notice(&remark);
     }
     match report.unproven() {
@@ -138,11 +139,6 @@ async fn describe_default_until(scan: &Scan<'_>, until: &str) -> anyhow::Result<
     Ok(())
 }
 
-/// The error for a comparison that would be meaningless. Its exit code differs from that for a missing event.
-fn refusal(why: &str) -> ConfigError {
-    ConfigError(format!("compare the outbox with the inbox: {why}"))
-}
-
 fn check_settings(config: &Config) -> Result<(), ConfigError> {
     if matches!(config.outbox.marking(), Some(Marking::Delete)) {
         return Err(refusal(
@@ -168,46 +164,6 @@ async fn check_relay(admin: &Admin, target: &RelayTarget) -> anyhow::Result<Vec<
         .iter()
         .map(|it| format!("an event can count as handled in place of another: {}", it.what))
         .collect())
-}
-
-/// `postgres.password_file` does not apply, because it holds the password for another server.
-async fn connect_to_inbox(url: &str) -> anyhow::Result<Admin> {
-    let server = Server::parse(url).map_err(|error| ConfigError(format!("read --inbox-url: {error}")))?;
-    let server = server.with_url_name("--inbox-url").without_deadlines(report_wait).allow_pooler();
-    Admin::connect(&server).await.map_err(|error| match error {
-        // The usual advice names the relay's settings and role.
-        Error::Stop(problem) => anyhow!("{}; check --inbox-url", problem.what),
-        other => other.into(),
-    })
-}
-
-async fn open_inbox<'a>(admin: &'a Admin, args: &'a Verify) -> anyhow::Result<InboxLookup<'a>> {
-    if !operator::has_inbox(admin).await? {
-        return Err(
-            refusal("the database has no inbox; give the consumer's database with --inbox-url").into()
-        );
-    }
-    let known = operator::inbox_sources(admin, &args.consumer).await?;
-    let sources = match &args.source {
-        _ if known.is_empty() => {
-            let unknown = unknown_consumer(admin, &args.consumer).await?;
-            let why = format!(
-                "{unknown}; check --consumer and --inbox-url. If both are right, it has not received any event yet"
-            );
-            return Err(refusal(&why).into());
-        }
-        Some(source) if !known.contains(source) => {
-            let why = format!(
-                "the consumer has no message from the source {source:?}, only from {}; check --source. If it is right, the \
-                 consumer has not received any event of that sender yet",
-                quoted_list(&known)
-            );
-            return Err(refusal(&why).into());
-        }
-        Some(source) => vec![source.clone()],
-        None => known.into_iter().collect(),
-    };
-    Ok(InboxLookup::open(admin, &args.consumer, sources).await?)
 }
 
 /// The counts do not depend on the broker, so a failure is only reported.

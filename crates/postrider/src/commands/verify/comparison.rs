@@ -3,15 +3,15 @@
 //! Each row becomes a [`Candidate`], whose messages are looked up in the inbox. Only an event that the inbox lacks is
 //! examined further, and becomes a [`Case`].
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use postrider_postgres::Admin;
-use postrider_postgres::internal::operator::{InboxLookup, InboxState, InboxTrace, Page, Retained, Scan};
+use postrider_postgres::internal::operator::{InboxState, InboxTrace, Page, Retained, Scan};
 
 use super::doubts::Doubts;
 use super::examination::{Case, Examiner};
 use super::expected::{Candidate, Subscription};
+use super::inbox::{Inbox, Traces};
 use super::outcome::{Outcome, Shown};
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
@@ -19,14 +19,11 @@ use crate::config::Config;
 
 const GRACE_POLL: Duration = Duration::from_millis(250);
 
-/// The inbox's records by message id.
-type Traces = HashMap<String, InboxTrace>;
-
 pub(super) struct Comparison<'a> {
     config: &'a Config,
     args: &'a Verify,
     scan: &'a Scan<'a>,
-    inbox: &'a InboxLookup<'a>,
+    inbox: &'a Inbox<'a>,
     subscription: Subscription<'a>,
     examiner: Examiner<'a>,
     skew_us: i64,
@@ -42,7 +39,7 @@ impl<'a> Comparison<'a> {
         config: &'a Config,
         args: &'a Verify,
         scan: &'a Scan<'a>,
-        inbox: &'a InboxLookup<'a>,
+        inbox: &'a Inbox<'a>,
         grace: Duration,
     ) -> anyhow::Result<Self> {
         let types = if args.strict { &args.filter.types[..] } else { &[] };
@@ -53,7 +50,7 @@ impl<'a> Comparison<'a> {
             inbox,
             subscription: Subscription::new(config, &args.bind, types),
             examiner: Examiner::new(admin, config, scan),
-            skew_us: inbox.clock_skew_us(admin).await?,
+            skew_us: inbox.lookup.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
             doubts: Doubts::default(),
             outcome: Outcome::default(),
@@ -61,7 +58,10 @@ impl<'a> Comparison<'a> {
     }
 
     pub(super) fn finish(self) -> Outcome {
-        Outcome { doubts: self.doubts.explain(&self.subscription, self.inbox.sources()), ..self.outcome }
+        Outcome {
+            doubts: self.doubts.explain(&self.subscription, self.inbox.lookup.sources()),
+            ..self.outcome
+        }
     }
 
     pub(super) async fn add(&mut self, page: &Page) -> anyhow::Result<()> {
@@ -116,8 +116,8 @@ impl<'a> Comparison<'a> {
         // A stored message has another id than its row if it was corrected, or if the configuration has changed.
         let stored = cases.iter().map(|case| &case.event).filter(|event| event.stored_at.is_some());
         let stored_ids: Vec<_> = stored.filter_map(|event| event.message_id.as_deref()).collect();
-        let traces = self.inbox.traces(&stored_ids).await?;
-        let retained = self.inbox.retained().await?;
+        let traces = self.inbox.traces(stored_ids).await?;
+        let retained = self.inbox.lookup.retained().await?;
         for case in cases {
             match self.judge_case(&case, &traces, retained) {
                 Verdict::Missing => self.add_missing(page.table, case),
@@ -137,7 +137,7 @@ impl<'a> Comparison<'a> {
 
     async fn traces(&self, candidates: &[Candidate]) -> anyhow::Result<Traces> {
         let ids: Vec<_> = candidates.iter().flat_map(|it| &it.expected.messages).map(|it| &*it.id).collect();
-        Ok(self.inbox.traces(&ids).await?)
+        Ok(self.inbox.traces(ids).await?)
     }
 
     /// Like [`Self::traces`], but waits for the events that may be on their way.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::expected::{Candidate, Subscription};
 use crate::commands::inbox::quoted_list;
+use crate::config::ConfigError;
 
 /// What a comparison has observed.
 #[derive(Default)]
@@ -75,7 +76,12 @@ impl Doubts {
     }
 }
 
-fn is_uuid(text: &str) -> bool {
+/// The error for a comparison that would be meaningless. Its exit code differs from that for a missing event.
+pub(super) fn refusal(why: &str) -> ConfigError {
+    ConfigError(format!("compare the outbox with the inbox: {why}"))
+}
+
+pub(super) fn is_uuid(text: &str) -> bool {
     let mut digits = text.bytes().filter(|byte| *byte != b'-');
     digits.clone().count() == 32 && digits.all(|byte| byte.is_ascii_hexdigit())
 }
