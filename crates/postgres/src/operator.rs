@@ -30,7 +30,7 @@ use crate::sql::target::{RelayTarget, TableName};
 
 pub use column_values::{DeclaredValues, count_values, declared_values};
 pub use compat::wait_for_backlogs;
-pub use events::{outbox_rows_by_id, payload, payloads, resolve_time};
+pub use events::{is_earlier, outbox_rows_by_id, payload, payloads, resolve_time};
 pub use find::scan::{Age, Examined, Page, Scan, ScannedRow, Selection, Standing};
 pub use find::{find_events, has_stored_events};
 pub use inbox_lookup::{

@@ -272,6 +272,16 @@ pub async fn resolve_time(admin: &Admin, text: &str, ago_s: u64) -> Result<Resul
     }
 }
 
+/// Compares two times that [`resolve_time`] has accepted, each given as its `text` and `ago_s`. One statement evaluates both, so
+/// that equal ages are equal times.
+pub async fn is_earlier(admin: &Admin, one: (&str, u64), other: (&str, u64)) -> Result<bool, Error> {
+    let statement = format!(
+        "select $1::timestamptz - {} * interval '1 second' < $2::timestamptz - {} * interval '1 second'",
+        one.1, other.1
+    );
+    Ok(admin.query("compare the times", Operation::Operate, &statement, &[one.0, other.0]).await?[0].get(0))
+}
+
 /// An SQL expression for a time in microseconds since the Unix epoch, or NULL if it is infinite or remote.
 pub(crate) fn unix_us(time: &str) -> String {
     format!(

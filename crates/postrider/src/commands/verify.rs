@@ -27,7 +27,7 @@ use self::doubts::refusal;
 use self::inbox::Inbox;
 use self::report::Report;
 use super::{check_event_times, connect_to_relay, exit_code, find, selection};
-use crate::cli::Verify;
+use crate::cli::{self, Verify};
 use crate::config::{Config, ConfigError, Loaded, SecretUrl, build};
 use crate::output::progress::Progress;
 use crate::output::table::count;
@@ -80,6 +80,8 @@ pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<Exi
         }
     }
 
+    let empty_period = explain_empty_period(&admin, &args.filter, &scan).await?;
+
     let mut comparison = Comparison::begin(&admin, config, args, &scan, &inbox, grace).await?;
     let mut progress = Progress::begin("events compared", scan.pages().iter().map(|page| page.rows).sum());
     let mut done = 0;
@@ -91,7 +93,7 @@ pub(crate) async fn verify(loaded: &Loaded, args: &Verify) -> anyhow::Result<Exi
     drop(progress);
 
     let mut outcome = comparison.finish();
-    outcome.doubts.extend(collisions);
+    outcome.doubts.extend(collisions.into_iter().chain(empty_period));
     if args.strict && !outcome.doubts.is_empty() {
         return Err(refusal(&outcome.doubts.join(". Also, ")).into());
     }
@@ -137,6 +139,32 @@ async fn describe_default_until(scan: &Scan<'_>, until: &str) -> anyhow::Result<
         )),
     }
     Ok(())
+}
+
+/// Says why `--since` and `--until` cannot select an event. A period in which nothing has happened is not such a reason.
+async fn explain_empty_period(
+    admin: &Admin,
+    filter: &cli::EventFilter,
+    scan: &Scan<'_>,
+) -> anyhow::Result<Option<String>> {
+    let [since, until] =
+        [&filter.since, &filter.until].map(|time| time.as_ref().map(|time| (&*time.text, time.ago_s)));
+    let since = since.unwrap_or(("-infinity", 0));
+    let why = match until {
+        Some(until) if !operator::is_earlier(admin, since, until).await? => "--since is not before --until",
+        _ if filter.since.is_none() => return Ok(None),
+        // Such a period makes sense only for timers.
+        _ if scan.pages().is_empty() && operator::is_earlier(admin, ("now", 0), since).await? => {
+            "--since is in the future"
+        }
+        None if scan.has_event_times()
+            && !operator::is_earlier(admin, since, ("now", SETTLED_AFTER_S)).await? =>
+        {
+            "--until is five minutes ago by default, and --since is not before that; give an earlier --since, or --until now"
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(format!("the period is empty, because {why}")))
 }
 
 fn check_settings(config: &Config) -> Result<(), ConfigError> {

@@ -262,9 +262,14 @@ impl<'a> Scan<'a> {
         self.find_table(|outbox| outbox.time().is_none())
     }
 
-    fn find_table(&self, lacks_column: impl Fn(&Outbox) -> bool) -> Option<&TableName> {
+    /// Whether any table has a column for `outbox.occurred_at`, so that [`Selection::default_until`] applies to it.
+    pub fn has_event_times(&self) -> bool {
+        self.find_table(|outbox| outbox.time().is_some()).is_some()
+    }
+
+    fn find_table(&self, matches: impl Fn(&Outbox) -> bool) -> Option<&TableName> {
         let mut outboxes = self.tables.iter().map(|table| &table.outbox);
-        outboxes.find(|outbox| lacks_column(outbox)).map(|outbox| &outbox.name)
+        outboxes.find(|outbox| matches(outbox)).map(|outbox| &outbox.name)
     }
 
     /// Whether a relay holds the slot or the lease.
