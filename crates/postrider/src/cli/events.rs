@@ -37,6 +37,9 @@ pub(crate) struct Verify {
     /// Expect only the events whose routing key matches this pattern, such as 'order.*' (repeatable)
     #[arg(long, value_name = "PATTERN")]
     pub(crate) bind: Vec<String>,
+    /// Expect only the events of this exchange, to which the consumer's queue is bound (default: those of any exchange)
+    #[arg(long, value_name = "NAME", value_parser = non_empty())]
+    pub(crate) exchange: Option<String>,
     /// The consumer's queue, to show its length and, with --bind, to replay only to it
     #[arg(long, value_name = "NAME", value_parser = amqp_name)]
     pub(crate) queue: Option<String>,
@@ -51,6 +54,14 @@ pub(crate) struct Verify {
     // Must be last: clap applies its help heading to all later arguments.
     #[command(flatten)]
     pub(crate) filter: EventFilter,
+}
+
+impl Verify {
+    /// The queue to which the missing events may be replayed directly. Without `--bind`, they include those that the queue's
+    /// bindings keep out on purpose.
+    pub(crate) fn replay_queue(&self) -> Option<&str> {
+        self.queue.as_deref().filter(|_| !self.bind.is_empty())
+    }
 }
 
 #[derive(Debug, Args)]

@@ -15,7 +15,7 @@ use crate::output::notice;
 /// The destination of one message.
 #[derive(Serialize)]
 pub(in crate::commands) struct Route {
-    pub(super) exchange: String,
+    pub(in crate::commands) exchange: String,
     pub(in crate::commands) routing_key: String,
     /// The queues whose bindings match now. Null without the management API.
     pub(super) queues: Option<Vec<BoundQueue>>,

@@ -12,7 +12,7 @@ use super::doubts::Doubts;
 use super::examination::{Case, Examiner};
 use super::expected::{Candidate, Subscription};
 use super::inbox::{Inbox, Traces};
-use super::outcome::{Outcome, Shown};
+use super::outcome::{LeftOut, Outcome, Shown};
 use super::verdict::{Absent, Evidence, Record, Verdict, judge};
 use crate::cli::Verify;
 use crate::config::Config;
@@ -42,13 +42,12 @@ impl<'a> Comparison<'a> {
         inbox: &'a Inbox<'a>,
         grace: Duration,
     ) -> anyhow::Result<Self> {
-        let types = if args.strict { &args.filter.types[..] } else { &[] };
         Ok(Self {
             config,
             args,
             scan,
             inbox,
-            subscription: Subscription::new(config, &args.bind, types),
+            subscription: Subscription::new(config, args),
             examiner: Examiner::new(admin, config, scan),
             skew_us: inbox.lookup.clock_skew_us(admin).await?,
             grace_until: Instant::now() + grace,
@@ -58,10 +57,9 @@ impl<'a> Comparison<'a> {
     }
 
     pub(super) fn finish(self) -> Outcome {
-        Outcome {
-            doubts: self.doubts.explain(&self.subscription, self.inbox.lookup.sources()),
-            ..self.outcome
-        }
+        let received = self.outcome.left_out.as_ref().map(|it| &*it.message_id);
+        let doubts = self.doubts.explain(&self.subscription, self.inbox.lookup.sources(), received);
+        Outcome { doubts, ..self.outcome }
     }
 
     pub(super) async fn add(&mut self, page: &Page) -> anyhow::Result<()> {
@@ -80,10 +78,20 @@ impl<'a> Comparison<'a> {
         if absent.is_empty() { Ok(()) } else { self.add_absent(page, absent).await }
     }
 
-    /// Counts the events that the options leave out.
+    /// Counts the events that the options leave out, and looks for one that the consumer has received nevertheless.
     async fn add_rejected(&mut self, rejected: &[Candidate]) -> anyhow::Result<()> {
-        if self.subscription.has_unmatched() && self.doubts.received_but_rejected.is_none() {
-            self.doubts.received_but_rejected = self.traces(rejected).await?.into_keys().min();
+        if self.outcome.left_out.is_none() {
+            let traces = self.traces(rejected).await?;
+            let messages =
+                rejected.iter().flat_map(|it| it.expected.messages.iter().map(move |message| (it, message)));
+            let received =
+                messages.filter(|(_, message)| traces.get(&message.id).is_some_and(|it| it.is_received));
+            self.outcome.left_out =
+                received.min_by_key(|&(_, message)| &message.id).map(|(candidate, message)| LeftOut {
+                    message_id: message.id.clone(),
+                    event_type: candidate.row.event_type.clone(),
+                    route: message.rejected_route.clone(),
+                });
         }
         for candidate in rejected {
             self.outcome.count(candidate, Verdict::Unexpected, self.args);
@@ -131,8 +139,11 @@ impl<'a> Comparison<'a> {
     fn add_missing(&mut self, table: usize, Case { candidate, event, .. }: Case) {
         let aggregate = (event.aggregate_type.as_deref(), event.aggregate_id.as_deref());
         let aggregate = self.config.outbox.ordered.then_some(aggregate);
-        self.outcome.missing.add(table, &candidate, aggregate, event.is_filtered);
-        self.outcome.shown.push(Shown { event, table, id: candidate.row.id.unwrap_or_default() });
+        let other_exchange = self.subscription.other_exchange(&event.routes);
+        let is_apart = other_exchange.is_some() && self.args.replay_queue().is_some();
+        self.outcome.missing.add(table, &candidate, aggregate, event.is_filtered, is_apart);
+        self.outcome.note_exchange(other_exchange);
+        self.outcome.shown.push(Shown { event, table, id: candidate.row.id.unwrap_or_default(), is_apart });
     }
 
     async fn traces(&self, candidates: &[Candidate]) -> anyhow::Result<Traces> {
@@ -161,9 +172,9 @@ impl<'a> Comparison<'a> {
         if let Some(trace) = event.message_id.as_ref().and_then(|id| traces.get(id)) {
             return self.judge(candidate, present(trace, None));
         }
-        let is_for_others = !event.routes.is_empty()
-            && !event.routes.iter().any(|route| self.subscription.matches(&route.routing_key));
-        if is_for_others && candidate.expected.lacks_key {
+        let is_for_others =
+            !event.routes.is_empty() && !event.routes.iter().any(|route| self.subscription.has_route(route));
+        if is_for_others && candidate.expected.lacks_route {
             return Verdict::Unexpected;
         }
         let absent = Absent {

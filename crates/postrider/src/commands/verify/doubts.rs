@@ -11,10 +11,8 @@ use crate::config::ConfigError;
 pub(super) struct Doubts {
     /// The message id of an expected event may not be unique among senders.
     has_plain_ids: bool,
-    /// `--bind` or `--type` has rejected a row.
+    /// `--bind`, `--exchange` or `--type` has rejected a row.
     has_rejected: bool,
-    /// The id of a message that the consumer has received, although `--bind` or `--type` rejects it.
-    pub(super) received_but_rejected: Option<String>,
     /// A page of a table without a key had fewer rows than when the scan began.
     pub(super) has_moved_rows: bool,
 }
@@ -27,8 +25,14 @@ impl Doubts {
         self.has_rejected |= !expected.is_wanted;
     }
 
-    /// `sources` are those under which the ids were looked up.
-    pub(super) fn explain(&self, subscription: &Subscription<'_>, sources: &[String]) -> Vec<String> {
+    /// `sources` are those under which the ids were looked up. `received` is the id of a message that the consumer has received,
+    /// although the options leave it out.
+    pub(super) fn explain(
+        &self,
+        subscription: &Subscription<'_>,
+        sources: &[String],
+        received: Option<&str>,
+    ) -> Vec<String> {
         let mut doubts = Vec::new();
         if sources.len() > 1 && self.has_plain_ids {
             doubts.push(format!(
@@ -38,7 +42,6 @@ impl Doubts {
             ));
         }
         // A consumer may just have had no event of some kind, so a pattern that matches nothing is no reason by itself.
-        let received = self.received_but_rejected.as_ref();
         let although = received.map_or_else(String::new, |id| {
             format!(", although the consumer has received the message {id:?}, which the options leave out")
         });
@@ -63,6 +66,12 @@ impl Doubts {
             doubts.push(format!(
                 "no selected row matches --type {}{although}; give each of the consumer's types with a --type of its own",
                 quoted_list(&types)
+            ));
+        }
+        if let Some(exchange) = subscription.unmatched_exchange.filter(|_| received.is_some()) {
+            doubts.push(format!(
+                "no selected row matches --exchange {exchange:?}{although}; give the exchange to which the relay publishes \
+                 the consumer's events"
             ));
         }
         if self.has_moved_rows {

@@ -17,12 +17,20 @@ use self::period::Period;
 pub(super) use self::tables::for_table;
 use super::expected::Candidate;
 
-/// What the strategies need to know about the missing events.
+/// The missing events, in two groups that get separate commands.
 #[derive(Default)]
-pub(super) struct MissingEvents {
+pub(super) struct Missing {
+    pub(super) main: Group,
+    /// The events that a replay must not put into the consumer's queue directly, because they belong to another exchange.
+    pub(super) apart: Group,
+    pub(super) needs: Needs,
+}
+
+/// What the strategies need to know about some missing events.
+#[derive(Default)]
+pub(super) struct Group {
     list: List,
     period: Period,
-    pub(super) needs: Needs,
 }
 
 /// What is true of at least one missing event.
@@ -30,6 +38,7 @@ pub(super) struct MissingEvents {
 pub(super) struct Needs {
     /// Its row no longer matches `outbox.only`.
     pub(super) is_filtered: bool,
+    /// It is in [`Missing::main`], and an additional route has its message.
     pub(super) has_extra_route: bool,
     pub(super) has_sequence_number: bool,
 }
@@ -44,7 +53,7 @@ pub(super) struct Fix {
     pub(super) is_partial: bool,
 }
 
-impl MissingEvents {
+impl Missing {
     /// `aggregate` has the type and the id, unless the outbox is unordered.
     pub(super) fn add(
         &mut self,
@@ -52,26 +61,38 @@ impl MissingEvents {
         Candidate { row, expected }: &Candidate,
         aggregate: Option<(Option<&str>, Option<&str>)>,
         is_filtered: bool,
+        is_apart: bool,
     ) {
-        self.list.add(table, row.id.as_deref().unwrap_or_default(), aggregate);
-        self.period.add(row.event_type.as_deref(), row.time_us);
+        let (own, other) =
+            if is_apart { (&mut self.apart, &mut self.main) } else { (&mut self.main, &mut self.apart) };
+        own.list.add(table, row.id.as_deref().unwrap_or_default(), aggregate);
+        own.period.add(row.event_type.as_deref(), row.time_us);
+        other.period.avoid(row.event_type.as_deref());
         self.needs.is_filtered |= is_filtered;
-        self.needs.has_extra_route |= expected.has_extra_route;
+        self.needs.has_extra_route |= expected.has_extra_route && !is_apart;
         self.needs.has_sequence_number |= expected.has_sequence_number;
     }
 
     /// Notes an event that is neither missing nor handled, and that the commands must therefore not send.
     pub(super) fn avoid(&mut self, row: &ScannedRow) {
-        self.period.avoid(row.event_type.as_deref());
+        self.main.period.avoid(row.event_type.as_deref());
+        self.apart.period.avoid(row.event_type.as_deref());
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.list.len()
+        self.main.len() + self.apart.len()
     }
 
     /// The times of the first and the last event, in microseconds since the Unix epoch.
     pub(super) fn times(&self) -> Option<(i64, i64)> {
-        self.period.times
+        let times = self.main.period.times.into_iter().chain(self.apart.period.times);
+        times.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
+    }
+}
+
+impl Group {
+    pub(super) fn len(&self) -> u64 {
+        self.list.len()
     }
 
     /// Completes `replay` to the commands that send the events.

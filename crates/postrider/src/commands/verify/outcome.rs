@@ -1,13 +1,18 @@
 //! Adds up the verdicts of a comparison, and keeps the events that the report shows.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 
 use super::expected::Candidate;
-use super::fix::MissingEvents;
+use super::fix::Missing;
 use super::reason::{Counts, Reason};
 use super::verdict::Verdict;
 use crate::cli::Verify;
 use crate::commands::find::Event;
+
+/// The report names at most this many exchanges. A template can make one for each event.
+const EXCHANGES_MAX: usize = 10;
 
 /// The result of a comparison.
 #[derive(Default)]
@@ -19,9 +24,12 @@ pub(super) struct Outcome {
     pub(super) unproven: Counts,
     /// The first of them, up to `--limit`. Without `--strict`, only those that cause exit code 1.
     pub(super) unproven_events: Vec<Unproven>,
-    pub(super) missing: MissingEvents,
+    pub(super) missing: Missing,
     /// The latest missing events, up to `--limit`.
     pub(super) shown: Vec<Shown>,
+    /// The exchanges of the missing events, other than the one to which the queue is presumably bound.
+    pub(super) other_exchanges: BTreeSet<String>,
+    pub(super) left_out: Option<LeftOut>,
     /// Why the comparison as a whole proves nothing.
     pub(super) doubts: Vec<String>,
 }
@@ -41,6 +49,16 @@ pub(super) struct Shown {
     pub(super) table: usize,
     /// Its value for `--id`.
     pub(super) id: String,
+    /// It is one of [`Missing::apart`].
+    pub(super) is_apart: bool,
+}
+
+/// A message that the consumer has received, although the options leave it out.
+pub(super) struct LeftOut {
+    pub(super) message_id: String,
+    pub(super) event_type: Option<String>,
+    /// Describes its exchange and routing key.
+    pub(super) route: Option<String>,
 }
 
 impl Outcome {
@@ -63,6 +81,12 @@ impl Outcome {
                 let message_id = expected.messages.first().map(|message| message.id.clone());
                 self.unproven_events.push(Unproven { id: row.id.clone(), message_id, reason });
             }
+        }
+    }
+
+    pub(super) fn note_exchange(&mut self, other_exchange: Option<&str>) {
+        if self.other_exchanges.len() < EXCHANGES_MAX {
+            self.other_exchanges.extend(other_exchange.map(str::to_owned));
         }
     }
 

@@ -7,11 +7,12 @@ use postrider_relay::internal::ShellCommand;
 use postrider_relay::rfc3339_us;
 use serde::Serialize;
 
-use super::fix::{Fix, IDS_MAX, for_table};
-use super::outcome::{Outcome, Shown, Unproven};
+use super::fix::{IDS_MAX, for_table};
+use super::outcome::{LeftOut, Outcome, Shown, Unproven};
 use super::reason::Reason;
 use crate::cli::Verify;
 use crate::commands::find::{self, Event};
+use crate::commands::inbox::quoted_list;
 use crate::config::Loaded;
 use crate::output::table::{Table, count, escape, escape_or_dash};
 
@@ -35,8 +36,9 @@ pub(super) struct Report {
     failing: Option<Failing>,
     #[serde(skip)]
     outcome: Outcome,
+    /// The commands do not send all missing events.
     #[serde(skip)]
-    fix: Fix,
+    is_partial: bool,
     /// The replay goes to the consumer's queue, whatever its bindings.
     #[serde(skip)]
     is_direct: bool,
@@ -66,18 +68,20 @@ impl Report {
         (since, until): (Option<String>, Option<String>),
     ) -> anyhow::Result<Self> {
         let needs = outcome.missing.needs;
-        // Without --bind, the missing events include those that the queue's bindings keep out on purpose.
-        let queue = args.queue.as_ref().filter(|_| !args.bind.is_empty() && !needs.has_extra_route);
-        let replay = loaded.options.add_to(ShellCommand::new("postrider replay"));
+        let queue = args.replay_queue().filter(|_| !needs.has_extra_route);
+        let base = loaded.options.add_to(ShellCommand::new("postrider replay"));
         let replay = match (queue, length.as_ref().and_then(|length| length.hash_exchange.as_ref())) {
-            (Some(_), Some(exchange)) => replay.option("--exchange", exchange),
-            (Some(queue), None) => replay.option("--queue", queue),
-            (None, _) => replay,
+            (Some(_), Some(exchange)) => base.clone().option("--exchange", exchange),
+            (Some(queue), None) => base.clone().option("--queue", queue),
+            (None, _) => base.clone(),
         };
-        let replay = if needs.is_filtered { replay.flags("--include-filtered") } else { replay };
-        let mut fix = outcome.missing.fix(scan, &replay).await?;
-        let with_step = |Shown { mut event, table, id }| {
-            let replay = if fix.names_tables { for_table(&replay, scan, table) } else { replay.clone() };
+        let [replay, replay_apart] =
+            [replay, base].map(|it| if needs.is_filtered { it.flags("--include-filtered") } else { it });
+        let fix = outcome.missing.main.fix(scan, &replay).await?;
+        let fix_apart = outcome.missing.apart.fix(scan, &replay_apart).await?;
+        let with_step = |Shown { mut event, table, id, is_apart }| {
+            let (replay, fix) = if is_apart { (&replay_apart, &fix_apart) } else { (&replay, &fix) };
+            let replay = if fix.names_tables { for_table(replay, scan, table) } else { replay.clone() };
             event.next_step = Some(replay.option("--id", &id).to_string());
             event
         };
@@ -94,13 +98,13 @@ impl Report {
             missing: outcome.missing.len(),
             unknown: outcome.unknown.total(),
             events,
-            next_steps: std::mem::take(&mut fix.commands),
+            is_partial: fix.is_partial || fix_apart.is_partial,
+            next_steps: fix.commands.into_iter().chain(fix_apart.commands).collect(),
             queue: length.map(|length| Queue { messages: length.messages, parked: length.parked }),
             since,
             until,
             failing: unproven.map(|unproven| Failing { unproven, unproven_events }),
             outcome,
-            fix,
             is_direct: queue.is_some(),
         })
     }
@@ -174,6 +178,9 @@ impl Report {
             "to leave out the rows from before the relay, give --since with the time of its set-up, which is created_at \
              in postrider.relay",
         );
+        if let Some(left_out) = &self.outcome.left_out {
+            add(true, &describe_left_out(left_out));
+        }
         if self.missing == 0 {
             return remarks;
         }
@@ -182,7 +189,7 @@ impl Report {
             &format!(
                 "showing only the last {}{}",
                 count(self.events.len() as u64, "missing event"),
-                if self.fix.is_partial { "" } else { "; the replay sends all" }
+                if self.is_partial { "" } else { "; the replay sends all" }
             ),
         );
         add(
@@ -203,13 +210,14 @@ impl Report {
             !self.is_direct,
             "the replay takes the events' own routes, so check the bindings of the consumer's queue first",
         );
+        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges(loaded));
         add(
             args.queue.is_some() && args.bind.is_empty(),
             "without --bind, the events of other consumers count as missing too; give the queue's patterns with --bind, \
              or --bind '#' for all events, to replay only to this queue",
         );
         add(
-            self.fix.is_partial,
+            self.is_partial,
             &format!(
                 "the commands send only the first {} missing events; when the consumer has handled them, repeat verify \
                  for the others",
@@ -230,4 +238,29 @@ impl Report {
         }
         remarks
     }
+
+    fn describe_other_exchanges(&self, loaded: &Loaded) -> String {
+        let names = quoted_list(&self.outcome.other_exchanges);
+        let noun = if self.outcome.other_exchanges.len() == 1 { "exchange" } else { "exchanges" };
+        let replay = if self.outcome.missing.apart.len() > 0 {
+            ", so their replay takes their own routes instead of going to the queue"
+        } else {
+            ""
+        };
+        let example = Some(loaded.config.rabbitmq.fixed_exchange()).filter(|name| !name.is_empty());
+        let example = example.map_or_else(String::new, |name| format!(", such as {name:?}"));
+        format!(
+            "there are missing events of the {noun} {names}, which may not be meant for this consumer{replay}; give \
+             --exchange with the exchange to which its queue is bound{example}"
+        )
+    }
+}
+
+fn describe_left_out(LeftOut { message_id, event_type, route }: &LeftOut) -> String {
+    let facts: Vec<_> = event_type.iter().map(|name| format!("type {name:?}")).chain(route.clone()).collect();
+    let facts = if facts.is_empty() { String::new() } else { format!(" ({})", facts.join(", ")) };
+    format!(
+        "the consumer has received events that the options leave out, such as the message {message_id:?}{facts}; a loss \
+         of such events goes unnoticed, so correct --bind, --exchange or --type unless another run of verify covers them"
+    )
 }
