@@ -1,5 +1,6 @@
 //! `postrider verify`, with the privileges of `find` and `inbox list`.
 
+mod slips;
 mod strict;
 
 use anyhow::{Context as _, Result, ensure};

@@ -1,0 +1,191 @@
+//! An operator's mistakes that `verify` must point out or survive, and the commands that its manual prints.
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use testenv::consumer::{Queue, QueueKind};
+use testenv::{Scope, eventually};
+
+use super::super::{emit, operator};
+use super::{consume, inbox, missing_ids, repair, wait_counts};
+use crate::support::{BINARY, LIMIT, Section, TestEnv, expect};
+
+const STRICT: &str = "verify --consumer billing --strict";
+
+/// The words of the first command in a section of `verify.md` that begins with `program`.
+fn manual_command(heading: &str, program: &str) -> Result<Vec<String>> {
+    let section = Section::find("verify.md", heading)?;
+    let mut lines = section.code_blocks("sh")?.into_iter().flat_map(str::lines);
+    let line = lines.find(|line| line.starts_with(program)).context("find the command in the manual")?;
+    shlex::split(line).context("split the command")
+}
+
+#[tokio::test]
+async fn options_that_leave_out_received_events_or_all_events_are_pointed_out() -> Result<()> {
+    let env = TestEnv::new("verify options").await?;
+    let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
+    let (placed, paid) = (emit(&env, "1", "placed", "").await?, emit(&env, "1", "paid", "").await?);
+    inbox.execute("select postrider.inbox_claim('billing', $1)", &[&placed]).await?;
+    // An accepted loss does not show that the consumer receives such events.
+    expect(&env.admin, &format!("inbox discard --consumer billing --remember --id {paid} --yes"), 0).await?;
+    let (_, remarks) = expect(&operator, &format!("{STRICT} --until now --bind order.placed"), 0).await?;
+    assert!(!remarks.contains("leave out"), "{remarks}");
+
+    let shipped = emit(&env, "1", "shipped", "").await?;
+    inbox.execute("select postrider.inbox_claim('billing', $1)", &[&shipped]).await?;
+    for options in ["--bind order.placed", "--type placed"] {
+        let (_, remarks) = expect(&operator, &format!("{STRICT} --until now {options}"), 0).await?;
+        let example = format!("the options leave out, such as the message {shipped:?}");
+        assert!(remarks.contains(&example) && remarks.contains("routing key \"order.shipped\""), "{remarks}");
+    }
+
+    for period in [
+        "--since 3m",
+        "--since 1d --until 1d",
+        "--since 1h --until 2h",
+        "--since 9000-01-01 --until 9001-01-01",
+    ] {
+        let (_, refusal) = expect(&operator, &format!("{STRICT} {period}"), 2).await?;
+        assert!(refusal.contains("the period is empty"), "{period}: {refusal}");
+    }
+    let (page, _) = expect(&operator, "verify --consumer billing --since 3m", 0).await?;
+    assert!(page.contains("unproven (--strict would fail): the period is empty"), "{page}");
+    expect(&operator, &format!("{STRICT} --since 2d --until 1d"), 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result<()> {
+    let env = TestEnv::new("verify exchange").await?;
+    let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
+    let name = env.scope.named("audit");
+    let audit = Queue::bound(&env.scope.amqp_url(), &name, QueueKind::Classic, &name).await?;
+    let mut relay = env.start_relay().await?;
+    consume(&env.queue, &inbox, &[&emit(&env, "1", "placed", "").await?]).await?;
+    let lost = emit(&env, "2", "placed", "").await?;
+    let other = emit(&env, "3", "placed", &format!(", exchange => '{name}'")).await?;
+    env.wait_acknowledged().await?;
+    env.queue.purge().await?;
+
+    let (queue, own) = (format!("--queue {}", env.queue.name()), env.name());
+    let args = format!("{queue} --bind # --until now");
+    let report = wait_counts(&operator, &args, [1, 0, 2, 0]).await?;
+    let steps = [format!("replay {queue} --id {lost}"), format!("replay --id {other}")];
+    let printed = steps.each_ref().map(|step| format!("postrider {step}"));
+    assert_eq!(report["next_steps"], json!(printed));
+    assert_eq!(report["events"][1]["next_step"], printed[1]);
+    for step in &steps {
+        expect(&operator, step, 0).await?;
+    }
+    consume(&env.queue, &inbox, &[&lost]).await?;
+    let (_, remarks) = expect(&operator, &format!("{STRICT} {args}"), 1).await?;
+    assert!(remarks.contains(&format!("missing events of the exchange {name:?}")), "{remarks}");
+
+    expect(&operator, &format!("{STRICT} {args} --exchange {own}"), 0).await?;
+    let (_, refusal) = expect(&operator, &format!("{STRICT} {args} --exchange mistyped"), 2).await?;
+    assert!(refusal.contains("no selected row matches --exchange \"mistyped\""), "{refusal}");
+    let args = format!("--queue {name} --bind # --exchange {name} --until now");
+    let report = wait_counts(&operator, &args, [0, 0, 1, 0]).await?;
+    assert_eq!(report["next_steps"], json!([format!("postrider replay --queue {name} --id {other}")]));
+    relay.expect_drain().await?;
+    audit.delete().await
+}
+
+/// The event times are local times in Los Angeles.
+const LOCAL_TIMES: &str = "create table events (
+    id text primary key, aggregate_type text default 'order', aggregate_id text default '1', event_type text default 'placed',
+    payload json default '1', occurred_at timestamp default (now() at time zone 'UTC') - interval '8 hours')";
+
+#[tokio::test]
+async fn a_mistyped_record_is_pointed_out_and_does_not_stop_the_job() -> Result<()> {
+    const UUID: &str = "2ea2faaa-6032-4835-96d5-6b8f03a8138e";
+    let env =
+        TestEnv::with_tables("verify remember", LOCAL_TIMES, &[("outbox.table", "public.events")]).await?;
+    expect(&env.admin, "init --inbox", 0).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute(&format!(
+        "insert into events values ('1'), ('2'), ('{UUID}');
+         select postrider.inbox_claim('billing', '1', 'shop'), postrider.inbox_claim('mail', '1', 'shop'),
+           postrider.inbox_record_failure('mail', '2', 'timeout', 'till')"
+    ))
+    .await?;
+    env.wait_acknowledged().await?;
+    let remember = async |options: &str, warning: Option<&str>| {
+        let (_, stderr) = expect(&env.admin, &format!("inbox discard --remember --yes {options}"), 0).await?;
+        let is_right = warning.map_or(stderr.is_empty(), |warning| stderr.contains(warning));
+        ensure!(is_right, "{options}: {stderr}");
+        Ok(())
+    };
+
+    for id in ["2", UUID] {
+        remember(&format!("--consumer billing --source shpo --id {id}"), Some("only from \"shop\"\n"))
+            .await?;
+    }
+    // The number may be another sender's, but the UUID names its event under any source.
+    assert_eq!(missing_ids(&wait_counts(&env.admin, "--strict", [2, 0, 1, 0]).await?), ["2"]);
+    remember("--consumer billing --source shop --id 2", None).await?;
+    expect(&env.admin, STRICT, 0).await?;
+
+    remember("--consumer billing --source shop --id order-2", Some("message ids look like \"1\"")).await?;
+    remember("--consumer mail --source shop --id 2", Some("from another source")).await?;
+    remember("--consumer new --source shop --id 2", Some("never seen the consumer")).await?;
+    remember("--consumer new --source shop --id 1", Some("has not received any message")).await?;
+    // A consumer that has only such records can still be verified.
+    expect(&env.admin, "verify --consumer new --strict --id 1 --id 2", 0).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn the_nightly_job_allows_for_local_times() -> Result<()> {
+    let env =
+        TestEnv::with_tables("verify nightly", LOCAL_TIMES, &[("outbox.table", "public.events")]).await?;
+    expect(&env.admin, "init --inbox", 0).await?;
+    let mut relay = env.start_relay().await?;
+    env.execute("insert into events values ('1'), ('2'); select postrider.inbox_claim('billing', '1')")
+        .await?;
+    env.wait_acknowledged().await?;
+    let words = manual_command("A nightly check", "postrider verify")?;
+    let job = words[1..].iter().map(String::as_str).take_while(|word| *word != "--inbox-url");
+    let job = job.collect::<Vec<_>>().join(" ");
+
+    // The second event is still in the queue, and seems to be eight hours old.
+    wait_counts(&env.admin, "", [1, 0, 1, 0]).await?;
+    expect(&env.admin, &job, 0).await?;
+    env.execute("insert into events (id, occurred_at) values ('3', now() - interval '2 days')").await?;
+    env.wait_acknowledged().await?;
+    expect(&env.admin, &job, 1).await?;
+    relay.expect_drain().await
+}
+
+#[tokio::test]
+async fn the_manuals_permission_covers_repairs_partitions_and_the_canary() -> Result<()> {
+    let mut scope = TestEnv::scope_with_schema("verify permission").await?;
+    scope.take_vhost().await?;
+    let mut env = TestEnv::connect(testenv::TestEnv::new(scope.clone(), BINARY).await?).await?;
+    let (user, url) = (scope.named("user"), scope.amqp_url());
+    let words = manual_command("Repairing a loss", "rabbitmqctl set_permissions")?;
+    let patterns = words.last_chunk::<3>().context("find the three patterns")?;
+    scope.ctl().add_user(&user, "br0ker-secret").await?;
+    scope.ctl().set_permissions(scope.vhost(), &user, patterns.each_ref().map(String::as_str)).await?;
+    env.set("rabbitmq.url", &scope.amqp_url_for(&user, "br0ker-secret"));
+    env.set("rabbitmq.exchange", "postrider");
+    env.set("canary.every_s", "1");
+    env.queue.bind("postrider", "#").await?;
+    // Permissions depend only on the names, so a topic exchange can stand in for the plugin's.
+    let partition = Queue::bound(&url, "billing.0", QueueKind::Classic, "billing.partitions").await?;
+    let plain = Queue::declare(&url, "reports", QueueKind::Classic, &[]).await?;
+    let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
+    let mut relay = env.start_relay().await?;
+    consume(&env.queue, &inbox, &[&emit(&env, "1", "placed", "").await?]).await?;
+    let lost = emit(&env, "2", "placed", "").await?;
+
+    for (name, queue) in [("billing", &partition), ("reports", &plain)] {
+        let report =
+            wait_counts(&operator, &format!("--queue {name} --bind # --until now"), [1, 0, 1, 0]).await?;
+        repair(&operator, &report).await?;
+        assert_eq!(queue.wait_take(LIMIT).await?.message_id(), lost);
+    }
+    eventually("a test event to arrive", LIMIT, async || {
+        Ok((relay.metric("postrider_canary_seconds_count").await? >= 1.0).then_some(()))
+    })
+    .await?;
+    relay.expect_drain().await
+}
