@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use testenv::consumer::{Queue, QueueKind};
-use testenv::{Scope, eventually};
+use testenv::eventually;
 
 use super::super::{emit, operator};
 use super::{consume, inbox, missing_ids, repair, wait_counts};
@@ -120,7 +120,8 @@ async fn a_mistyped_record_is_pointed_out_and_does_not_stop_the_job() -> Result<
             .await?;
     }
     // The number may be another sender's, but the UUID names its event under any source.
-    assert_eq!(missing_ids(&wait_counts(&env.admin, "--strict", [2, 0, 1, 0]).await?), ["2"]);
+    assert_eq!(missing_ids(&wait_counts(&env.admin, "", [2, 0, 1, 0]).await?), ["2"]);
+    expect(&env.admin, STRICT, 1).await?;
     remember("--consumer billing --source shop --id 2", None).await?;
     expect(&env.admin, STRICT, 0).await?;
 
