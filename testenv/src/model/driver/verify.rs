@@ -66,7 +66,8 @@ impl Driver<'_> {
             "`verify` disagrees with the inbox, which has {claimed:?}, or with `find`, which prints {found:#?}: {output}"
         );
 
-        arguments.push("--strict");
+        // All of the relay's messages go to this exchange, so naming it must hide no loss.
+        arguments.extend(["--strict", "--exchange", &self.deployments[name as usize].queues.exchange]);
         let output = operator.output(&arguments).await?;
         let arrived = self.deployments[name as usize].arrived.iter().map(|event| self.ids[event].as_str());
         let lost: BTreeSet<_> = arrived.filter(|id| !claimed.contains(id)).collect();
