@@ -94,7 +94,7 @@ pub async fn inbox_sources(admin: &Admin, consumer: &str) -> Result<InboxSources
     for row in query_by_index(admin, WHAT, operation, statement, &text_parameters(&consumer)).await? {
         match row.get::<_, Option<String>>("lowest_id") {
             Some(lowest) => {
-                drop(sources.received.insert(row.get("name"), vec![lowest, row.get("highest_id")]))
+                drop(sources.received.insert(row.get("name"), vec![lowest, row.get("highest_id")]));
             }
             None => drop(sources.only_remembered.insert(row.get("name"))),
         }

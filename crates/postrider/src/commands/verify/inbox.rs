@@ -43,7 +43,8 @@ impl<'a> Inbox<'a> {
         }
         let InboxSources { received, only_remembered } =
             operator::inbox_sources(admin, &args.consumer).await?;
-        let (mut own, mut strays) = (Vec::from_iter(received.into_keys()), Vec::from_iter(only_remembered));
+        let mut own: Vec<_> = received.into_keys().collect();
+        let mut strays: Vec<_> = only_remembered.into_iter().collect();
         if own.is_empty() {
             // All of the consumer's events may have been lost and given up.
             own.append(&mut strays);

@@ -94,7 +94,7 @@ pub(super) struct Absent {
 struct Times {
     /// The row was not written before this time, even if its event time is a local time. No event is sent earlier.
     written_us: Option<i64>,
-    /// The same, or the due time if that is later. An operator can send a timer before it is due, which leaves no trace.
+    /// The same, or the due time if that is later. An operator can send a timer before it is due, which leaves no lasting trace.
     unless_early_us: Option<i64>,
     /// When the event was sent if it was not early and its event time is right. If the inbox does not remember this time,
     /// the event's absence is normal.
