@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use testenv::consumer::{Queue, QueueKind};
-use testenv::eventually;
+use testenv::{Source, eventually};
 
 use super::super::{emit, operator};
 use super::{consume, inbox, missing_ids, repair, wait_counts};
@@ -160,7 +160,9 @@ async fn the_nightly_job_allows_for_local_times() -> Result<()> {
 async fn the_manuals_permission_covers_repairs_partitions_and_the_canary() -> Result<()> {
     let mut scope = TestEnv::scope_with_schema("verify permission").await?;
     scope.take_vhost().await?;
-    let mut env = TestEnv::connect(testenv::TestEnv::new(scope.clone(), BINARY).await?).await?;
+    // The canary needs the WAL.
+    let mut env =
+        TestEnv::connect(testenv::TestEnv::with_source(scope.clone(), BINARY, Source::Wal).await?).await?;
     let (user, url) = (scope.named("user"), scope.amqp_url());
     let words = manual_command("Repairing a loss", "rabbitmqctl set_permissions")?;
     let patterns = words.last_chunk::<3>().context("find the three patterns")?;
