@@ -175,9 +175,6 @@ pub(crate) struct Event<'a> {
     payload_text: Option<&'a str>,
     /// The value of `{row_headers}`. Set only for the body template.
     row_headers: Option<&'a str>,
-    /// The row's own header `traceparent`, if it stands in for the column. Set only for the templates of headers. The id and
-    /// the body must not depend on it, because an inbox compares them with those that an earlier release has sent.
-    header_traceparent: Option<&'a str>,
 }
 
 impl<'a> Event<'a> {
@@ -191,7 +188,6 @@ impl<'a> Event<'a> {
             payload: None,
             payload_text: None,
             row_headers: None,
-            header_traceparent: None,
         }
     }
 }

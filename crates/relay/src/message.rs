@@ -170,16 +170,24 @@ impl Message {
         Message::new(parts, &mut Vec::new())
     }
 
-    /// Copies the message without the headers that carry its [kept trace context](Self::kept_traceparent), if it has one.
-    pub(crate) fn without_trace_headers(&self) -> Option<Message> {
-        let traceparent = self.kept_traceparent()?;
-        let mut others = HeaderTable::default();
-        for (name, value) in self.headers() {
-            if !matches!(value, HeaderValue::Text(text) if text.contains(traceparent)) {
-                others.push(name, value);
+    /// Copies the message without its [kept trace context](Self::kept_traceparent), if its headers then fit into `frame_max`.
+    ///
+    /// Only exact copies of that value are removed. One with another name, which a preset or the application has added, is
+    /// removed only if that is necessary.
+    pub(crate) fn fitted_without_trace(&self, frame_max: usize) -> Option<Message> {
+        let trace =
+            HeaderValue::Text(self.kept_traceparent().filter(|text| headers::is_trace_context(text))?);
+        [TRACEPARENT, ""].into_iter().find_map(|suffix| {
+            let mut others = HeaderTable::default();
+            for (name, value) in self.headers() {
+                if value != trace || !name.ends_with(suffix) {
+                    others.push(name, value);
+                }
             }
-        }
-        self.with(Arc::clone(&self.exchange), self.routing_key(), others.as_bytes()).ok()
+            let message =
+                self.with(Arc::clone(&self.exchange), self.routing_key(), others.as_bytes()).ok()?;
+            (message.header_frame_bytes() <= frame_max).then_some(message)
+        })
     }
 
     /// The exchange and routing key, quoted for an error text.

@@ -1,7 +1,7 @@
 //! The placeholders that templates can use, and their values for an event.
 
 use super::template::Template;
-use crate::message::{MappingError, Reason, TRACEPARENT};
+use crate::message::{MappingError, Reason};
 use crate::outbox::{Extra, Role};
 
 use super::Event;
@@ -92,14 +92,6 @@ pub(super) fn render(
 ) -> Result<(), MappingError> {
     let value = |name: &Placeholder| match *name {
         Placeholder::Role(Role::Id) => Ok(event.id),
-        Placeholder::Role(Role::Traceparent) if event.header_traceparent.is_some() => {
-            Ok(event.header_traceparent)
-        }
-        Placeholder::Extra(number)
-            if event.header_traceparent.is_some() && event.row.extra(number).name() == TRACEPARENT =>
-        {
-            Ok(event.header_traceparent)
-        }
         Placeholder::Role(role) => event.row.get(role).text(),
         Placeholder::Extra(number) => event.row.extra(number).text(),
         Placeholder::Schema => Ok(Some(&*event.row.table.schema)),

@@ -10,9 +10,9 @@ use std::str::FromStr;
 use super::template::{Template, TemplateError};
 use crate::message::{
     Body, CONTENT_ENCODING, HeaderTable, HeaderValue, Headers, MappingError, REPLY_TO, Reason,
-    SHORT_STRING_BYTES_MAX, check_header_size, is_own_header, read_headers, short_string,
+    SHORT_STRING_BYTES_MAX, TRACEPARENT, check_header_size, is_own_header, read_headers, short_string,
 };
-use crate::outbox::{Cell, Extra, Timestamp};
+use crate::outbox::{Cell, Extra, Role, Timestamp};
 
 use super::Event;
 use super::envelope::is_json;
@@ -255,9 +255,14 @@ impl PropertyTemplates {
 
     /// Adds the configured headers, replacing any of the same name.
     pub(super) fn add_headers(&self, event: &Event<'_>, headers: &mut Headers) -> Result<(), MappingError> {
-        let event = &Event { header_traceparent: headers.traceparent.as_deref(), ..*event };
         let table = &mut headers.all;
         for header in &self.headers {
+            if let Some(traceparent) = &headers.traceparent
+                && copies_traceparent(header, event)
+            {
+                table.set(short_string("name of a header", &header.name)?, HeaderValue::Text(traceparent));
+                continue;
+            }
             let Some(text) = optional(&header.value, event)? else { continue };
             check_header_size(text.len())?;
             let bad = |what| {
@@ -308,6 +313,17 @@ fn optional(template: &Template<Placeholder>, event: &Event<'_>) -> Result<Optio
         Err((Reason::NullColumn | Reason::MissingColumn, _)) => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Whether the header is an exact copy of the trace context. Only such a header takes its value from the row's own header
+/// `traceparent`, because any other template could fail on that value and so put the event in quarantine.
+fn copies_traceparent(header: &HeaderTemplate<Template<Placeholder>>, event: &Event<'_>) -> bool {
+    header.kind == HeaderKind::Text
+        && match header.value.plain_field() {
+            Some(&Placeholder::Role(role)) => role == Role::Traceparent,
+            Some(&Placeholder::Extra(number)) => event.row.extra(number).name() == TRACEPARENT,
+            _ => false,
+        }
 }
 
 /// Like [`optional`], but also returns `None` if there is no template or its result is empty.

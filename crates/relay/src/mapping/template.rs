@@ -67,6 +67,14 @@ impl<F> Template<F> {
         }
     }
 
+    /// The placeholder, if the template consists of nothing else and it has no filter or default.
+    pub(crate) fn plain_field(&self) -> Option<&F> {
+        match &self.parts[..] {
+            [Part::Field(Field { source, filters, default: None })] if filters.is_empty() => Some(source),
+            _ => None,
+        }
+    }
+
     /// The placeholders, in order.
     pub(crate) fn fields(&self) -> impl Iterator<Item = &F> {
         self.parts.iter().filter_map(|part| match part {

@@ -132,16 +132,20 @@ impl Headers {
     }
 }
 
-/// Returns the JSON string if it has the form of a W3C `traceparent`: a version, a trace id, a parent id and flags in
-/// hexadecimal. A later version may append fields.
+/// Returns the JSON string if it is a trace context.
 fn trace_context(raw: &str) -> Option<String> {
-    const FIELD_DIGITS: [usize; 4] = [2, 32, 16, 2];
     if raw.len() > SHORT_STRING_BYTES_MAX {
         return None;
     }
-    let text: String = serde_json::from_str(raw).ok()?;
-    let has_fields = text.split('-').map(str::len).take(FIELD_DIGITS.len()).eq(FIELD_DIGITS);
-    (has_fields && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())).then_some(text)
+    serde_json::from_str(raw).ok().filter(|text: &String| is_trace_context(text))
+}
+
+/// Whether `text` has the form of a W3C `traceparent`: a version, a trace id, a parent id and flags in hexadecimal. A later
+/// version may append fields.
+pub(super) fn is_trace_context(text: &str) -> bool {
+    const FIELD_DIGITS: [usize; 4] = [2, 32, 16, 2];
+    text.split('-').map(str::len).take(FIELD_DIGITS.len()).eq(FIELD_DIGITS)
+        && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
 }
 
 /// Converts a JSON scalar, returning `None` for null. A number that is not a 64-bit integer keeps its text.

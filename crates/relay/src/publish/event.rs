@@ -160,11 +160,8 @@ impl OutstandingEvent {
     /// Removes the trace context from the message if its headers then fit into `frame_max`, and returns whether they do.
     /// A trace is not worth an event in quarantine.
     pub(super) fn fit_without_trace(&mut self, frame_max: u32) -> bool {
-        let smaller = self.message().and_then(Message::without_trace_headers);
-        let Some(message) = smaller.filter(|message| message.header_frame_bytes() <= frame_max as usize)
-        else {
-            return false;
-        };
+        let fitted = self.message().and_then(|message| message.fitted_without_trace(frame_max as usize));
+        let Some(message) = fitted else { return false };
         self.header_bytes = message.header_frame_bytes();
         self.content = Ok(message);
         true

@@ -142,6 +142,17 @@ fn an_extra_column_named_traceparent_takes_the_place_of_the_standard_one() {
     }
 }
 
+#[test]
+fn a_traceparent_header_supplies_no_template_that_could_fail() {
+    let set = ["message.headers=number=long:{traceparent|default:0},part={traceparent|after:-}"];
+    let headers = format!(r#"{{"traceparent": "{}"}}"#, COLUMNS[10].2);
+    let columns = [&COLUMNS[..6], &[("headers", 3802, &*headers)]].concat();
+    let Change::Event(event) = insert(&set, "outbox", &columns, 3) else { panic!("not mapped") };
+    let found: Vec<_> =
+        event.message.headers().filter(|(name, _)| ["number", "part"].contains(name)).collect();
+    assert_eq!(found, [("number", HeaderValue::Long(0))]);
+}
+
 /// The inbox reports a `mismatch` if an id arrives again with another body.
 #[test]
 fn a_replay_has_the_same_id_and_body_under_every_preset() {
