@@ -11,6 +11,7 @@ import io.opentelemetry.sdk.OpenTelemetrySdk;
 import io.opentelemetry.sdk.trace.SdkTracerProvider;
 import io.opentelemetry.sdk.trace.SpanProcessor;
 import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
 import java.lang.reflect.Proxy;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -75,6 +76,26 @@ class CleanupTest {
     }
 
     @Test
+    void aConnectionThatAHandlerLeavesInAutoCommitStaysUsable() throws Exception {
+        try (var only = Subject.PLAIN.getConnection()) {
+            var loader = getClass().getClassLoader();
+            var lent = Proxy.newProxyInstance(loader, new Class<?>[] {Connection.class},
+                    (proxy, method, arguments) -> method.getName().equals("close") ? null : call(only, method, arguments));
+            var pool = (DataSource) Proxy.newProxyInstance(loader, new Class<?>[] {DataSource.class},
+                    (proxy, method, arguments) -> method.getName().equals("getConnection") ? lent
+                            : call(Subject.PLAIN, method, arguments));
+            try (var processor = new Processor(new Inbox(UUID.randomUUID().toString()), new Pool(pool))) {
+                processor.retryFor(Duration.ofDays(1)).process(Subject.message(), (message, database) -> {
+                    only.rollback();
+                    only.setAutoCommit(true);
+                    throw RejectedException.poison("a bad row");
+                });
+            }
+            assertTrue(only.isValid(10));
+        }
+    }
+
+    @Test
     void everyStepRunsAndTheFirstErrorIsThrown() {
         var first = new SQLException("a bad row");
         var second = new AssertionError("the cleanup is broken");
@@ -132,14 +153,18 @@ class CleanupTest {
                     if (method.getName().equals("isEndRequired")) {
                         return true;
                     }
-                    try {
-                        var result = method.invoke(target, arguments);
-                        var kind = method.getReturnType();
-                        boolean isObserved = kind == Connection.class || kind == Statement.class;
-                        return isObserved ? observed(kind, result, observer) : result;
-                    } catch (InvocationTargetException error) {
-                        throw error.getCause();
-                    }
+                    var result = call(target, method, arguments);
+                    var kind = method.getReturnType();
+                    boolean isObserved = kind == Connection.class || kind == Statement.class;
+                    return isObserved ? observed(kind, result, observer) : result;
                 }));
+    }
+
+    private static Object call(Object target, Method method, Object[] arguments) throws Throwable {
+        try {
+            return method.invoke(target, arguments);
+        } catch (InvocationTargetException error) {
+            throw error.getCause();
+        }
     }
 }
