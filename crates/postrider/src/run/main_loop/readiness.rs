@@ -100,8 +100,9 @@ impl<S: EventSource> MainLoop<S> {
             let pending = self.health_state.source().pending().map(Pending::oldest);
             let lag = outstanding.max(self.source.lag()).max(pending);
             self.last_known.lag = Some((lag.unwrap_or_default(), now));
-        } else {
-            self.last_known.lag.get_or_insert((Duration::ZERO, now));
+        } else if self.last_health.is_none() {
+            // The relay is starting. A standby that loses its connection gets no lag, because another relay may be delivering.
+            self.last_known.lag = Some((Duration::ZERO, now));
         }
         self.last_known.lag.map(|(lag, measured_at)| lag + now.duration_since(measured_at))
     }

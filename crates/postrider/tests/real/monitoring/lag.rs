@@ -90,3 +90,34 @@ async fn a_slow_or_unreachable_server_counts_as_lag() -> Result<()> {
     relay.wait_metric(LAG, &[], 0.0).await?;
     relay.expect_drain().await
 }
+
+#[tokio::test]
+async fn a_new_session_does_not_reset_the_lag() -> Result<()> {
+    let env = TestEnv::new("lag_reconnect").await?;
+    env.execute("create type mood as enum ('ok'); alter table postrider.outbox add mood mood default 'ok'")
+        .await?;
+    let mut relay = env.start_relay().await?;
+
+    // The walsender needs this catalog to print the row, so no session receives the event.
+    let blocker = env.scope.connect().await?;
+    blocker.batch_execute("begin; lock table pg_enum").await?;
+    env.execute(
+        "insert into postrider.outbox (aggregate_type, aggregate_id, event_type, payload) values ('order', '1', 'placed', '1')",
+    )
+    .await?;
+    wait_for_lag_before_the_relay(&relay, 3.0).await?;
+    let slot = "from pg_replication_slots where database = current_database()";
+    let pid: i32 = env.sql.query_one(&format!("select active_pid {slot}"), &[]).await?.get(0);
+    env.execute(&format!("select pg_terminate_backend({pid})")).await?;
+    eventually("a new session", LIMIT, async || {
+        let replaced = env.sql.query(&format!("select {slot} and active_pid <> {pid}"), &[]).await?;
+        Ok((!replaced.is_empty() && !relay.status().await?["lag_s"].is_null()).then_some(()))
+    })
+    .await?;
+    let lag = relay.metric(LAG).await?;
+    assert!(lag >= 3.0, "{lag}");
+
+    blocker.batch_execute("commit").await?;
+    relay.wait_metric(LAG, &[], 0.0).await?;
+    relay.expect_drain().await
+}

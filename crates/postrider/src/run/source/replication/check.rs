@@ -125,14 +125,16 @@ impl SlotSession {
             reading.stream.on_checked(result.inspection.as_deref().ok());
             self.stall.on_partial_reads(reading.stream.partial_reads());
         }
+        let (now, wall_clock) = (Instant::now(), SystemTime::now());
         if let Ok(inspection) = &result.inspection {
             self.stall.on_checked(inspection, result.is_busy);
             let slot_position = inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn);
-            self.lag.on_checked(Instant::now(), inspection.wal_lsn, slot_position.unwrap_or_default());
+            self.lag.on_checked(now, inspection.wal_lsn, slot_position.unwrap_or_default());
             memory.on_checked(inspection);
         } else {
-            self.lag.on_check_failed(SystemTime::now());
+            self.lag.on_check_failed(wall_clock);
         }
+        memory.caught_up_to = wall_clock.checked_sub(self.lag.at(now, wall_clock));
         let acknowledged = memory.delivered_lsn();
         let reads_added_tables = self.target.tables() != self.settings.target.tables();
         let unreachable = SourceEvent::Checked(id, CheckOutcome::Unreachable, None);

@@ -159,6 +159,7 @@ impl Replication {
             Found::Standby { pid, delivered } => {
                 // Follow the active relay's progress, in case it fails together with the server.
                 self.memory.delivered = delivered;
+                self.memory.caught_up_to = None;
                 self.fail(Error::Standby { pid: Some(pid) })
             }
             Found::Polling => {
@@ -200,7 +201,10 @@ impl Replication {
     }
 
     fn on_connected(&mut self, connected: Connected) -> SourceEvent {
-        let Connected { session, description, start, inspection } = connected;
+        let Connected { mut session, description, start, inspection } = connected;
+        if let Some(since) = self.memory.caught_up_to {
+            session.lag = StreamLag::new(since);
+        }
         self.settings.driver.on_session_start(Source::Wal);
         session.warn_about_coverage(&mut self.memory, &inspection);
         session.explain_initial_protocol(&mut self.memory);

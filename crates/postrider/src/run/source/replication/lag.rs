@@ -29,8 +29,9 @@ pub(super) struct StreamLag {
 }
 
 impl StreamLag {
-    pub(super) fn new(now: SystemTime) -> Self {
-        Self { read: Lsn(0), samples: VecDeque::new(), unsampled_since: Some(now) }
+    /// The lag counts from `since` until a transaction arrives or the stream has caught up.
+    pub(super) fn new(since: SystemTime) -> Self {
+        Self { read: Lsn(0), samples: VecDeque::new(), unsampled_since: Some(since) }
     }
 
     pub(super) fn on_frame(&mut self, frame: &Frame) {

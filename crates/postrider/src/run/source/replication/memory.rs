@@ -1,5 +1,7 @@
 //! What the WAL source remembers from one session to the next.
 
+use std::time::SystemTime;
+
 use postrider_postgres::{DeliveredPosition, Inspection, StandbyFacts};
 use postrider_relay::Lsn;
 use tracing::warn;
@@ -17,6 +19,8 @@ pub(super) struct Memory {
     checks_after_quarantine_job: u8,
     pub(super) protocol: ProtocolChoice,
     pub(super) decoding_failure: DecodingFailure,
+    /// The time up to which the stream had caught up at the last check. The lag of the next session counts from it.
+    pub(super) caught_up_to: Option<SystemTime>,
     /// The coverage problems that have been logged, so that a new session does not repeat them.
     pub(super) coverage_warnings: Vec<String>,
     /// The same for the warning about `synchronous_standby_names`.
@@ -30,6 +34,7 @@ impl Memory {
             checks_after_quarantine_job: 0,
             protocol: ProtocolChoice::of(config),
             decoding_failure: DecodingFailure::default(),
+            caught_up_to: None,
             coverage_warnings: Vec::new(),
             synchronous_warning: None,
         }
