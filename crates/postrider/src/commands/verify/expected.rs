@@ -45,7 +45,7 @@ pub(super) struct Expected {
     pub(super) messages: Vec<ExpectedMessage>,
     /// One of them belongs to an additional route, which `replay --queue` does not send.
     pub(super) has_extra_route: bool,
-    /// The event has a message that does not match.
+    /// The event has a message that does not match. It is false if the first message cannot be mapped, because none is sent then.
     pub(super) has_other_messages: bool,
     /// The row gives no routing key or exchange to compare, so only a stored message can say where the event went.
     pub(super) lacks_route: bool,
@@ -140,7 +140,7 @@ impl<'a> Subscription<'a> {
                     routing_key.is_none() || exchange.is_none() && self.exchange.is_some();
                 expected.has_sequence_number |= result.is_ok_and(has_sequence_number);
             } else {
-                expected.has_other_messages = true;
+                expected.has_other_messages = first.is_ok();
                 let rejected_route =
                     exchange.zip(routing_key).map(|(exchange, key)| route::describe(exchange, key));
                 rejected.extend(id.map(|id| ExpectedMessage {

@@ -210,7 +210,7 @@ impl Report {
             !self.is_direct,
             "the replay takes the events' own routes, so check the bindings of the consumer's queue first",
         );
-        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges(loaded));
+        add(!self.outcome.other_exchanges.is_empty(), &self.describe_other_exchanges());
         add(
             args.queue.is_some() && args.bind.is_empty(),
             "without --bind, the events of other consumers count as missing too; give the queue's patterns with --bind, \
@@ -239,7 +239,7 @@ impl Report {
         remarks
     }
 
-    fn describe_other_exchanges(&self, loaded: &Loaded) -> String {
+    fn describe_other_exchanges(&self) -> String {
         let names = quoted_list(&self.outcome.other_exchanges);
         let noun = if self.outcome.other_exchanges.len() == 1 { "exchange" } else { "exchanges" };
         let replay = if self.outcome.missing.apart.len() > 0 {
@@ -247,11 +247,9 @@ impl Report {
         } else {
             ""
         };
-        let example = Some(loaded.config.rabbitmq.fixed_exchange()).filter(|name| !name.is_empty());
-        let example = example.map_or_else(String::new, |name| format!(", such as {name:?}"));
         format!(
             "there are missing events of the {noun} {names}, which may not be meant for this consumer{replay}; give \
-             --exchange with the exchange to which its queue is bound{example}"
+             --exchange with the exchange to which its queue is bound"
         )
     }
 }

@@ -69,7 +69,7 @@ pub(super) struct Absent {
     pub(super) is_stored: bool,
     /// That row has only messages for other routes, so the one for this consumer may have been sent.
     pub(super) is_stored_for_others: bool,
-    /// The current configuration gives the event messages that this consumer does not get.
+    /// The current configuration gives the event messages that this consumer does not get, and can map its first message.
     pub(super) has_other_messages: bool,
     /// The relay will still send the event, although it has not stored it.
     pub(super) is_outstanding: bool,
@@ -189,7 +189,10 @@ fn doubt_about_loss(event: &Absent, times: &Times) -> Option<Reason> {
         (Standing::Updated, false) if event.has_filter => Some(Reason::FilteredBeforeUpdate),
         (_, false) if !is_due => Some(Reason::NotDue),
         _ if may_be_pruned(with_drift(times.unless_early_us)) => Some(Reason::ProbablyLost),
-        _ if may_be_pruned(with_drift(times.written_us)) => Some(Reason::ProbablyLostTimer),
+        // Timers are often older than a young inbox, so this doubt also needs a sign that anything has been pruned.
+        _ if may_be_pruned(with_drift(times.written_us)) && may_be_pruned(None) => {
+            Some(Reason::ProbablyLostTimer)
+        }
         _ => None,
     }
 }

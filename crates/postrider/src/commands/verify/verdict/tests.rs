@@ -104,6 +104,15 @@ fn delivered(due_us: Option<i64>) -> Record {
 }
 
 #[test]
+fn a_lost_timer_is_missing_if_the_inbox_has_pruned_nothing() {
+    let Record::Absent(timer) = delivered(Some(NOW_US - HOUR_US)) else { unreachable!() };
+    let retained = Some(Retained { oldest_us: NOW_US - 2 * HOUR_US, window_from_us: NOW_US - 7 * DAY_US });
+    let age = Age { committed_us: Some(NOW_US - 40 * DAY_US), ..Age::default() };
+    let record = Record::Absent(Absent { retained, ..timer });
+    assert_eq!(judge(&Evidence { age, skew_us: 0, record }), Verdict::Missing);
+}
+
+#[test]
 fn a_loss_within_the_margins_is_probably_lost() {
     for (hours, due_us, expected) in [
         (6, None, Verdict::Missing),

@@ -89,6 +89,23 @@ async fn the_fix_keeps_an_event_of_another_exchange_out_of_the_queue() -> Result
     audit.delete().await
 }
 
+#[tokio::test]
+async fn a_discarded_event_that_could_not_be_mapped_is_not_expected_on_any_route() -> Result<()> {
+    let mut env = TestEnv::new("verify unmappable").await?;
+    let file = std::env::temp_dir().join(format!("{}.toml", env.name()));
+    std::fs::write(&file, "[[route]]\nrabbitmq.routing_key = 'extra.{event_type}'")?;
+    env.set("config", file.to_str().context("name the file")?);
+    let (operator, inbox) = (operator(&env).await?, inbox(&env, &env.scope).await?);
+    inbox.batch_execute("select postrider.inbox_claim('billing', 'earlier')").await?;
+    let mut relay = env.start_relay().await?;
+    let id = emit(&env, "1", "placed", r#", headers => '{"nested": []}'"#).await?;
+    env.wait_acknowledged().await?;
+    expect(&operator, &format!("quarantine discard --id {id} --yes"), 0).await?;
+    expect(&operator, &format!("{STRICT} --until now --bind extra.*"), 0).await?;
+    relay.expect_drain().await?;
+    Ok(std::fs::remove_file(file)?)
+}
+
 /// The event times are local times in Los Angeles.
 const LOCAL_TIMES: &str = "create table events (
     id text primary key, aggregate_type text default 'order', aggregate_id text default '1', event_type text default 'placed',
