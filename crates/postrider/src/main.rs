@@ -90,8 +90,12 @@ fn start_configured(cli: Cli) -> anyhow::Result<ExitCode> {
         );
     }
     let runtime = runtime_for(&cli.command)?;
-    let result = runtime.block_on(dispatch(cli.command, loaded, recent));
+    let recover = loaded.config.recover;
+    let mut result = runtime.block_on(dispatch(cli.command, loaded, recent));
     runtime.block_on(Server::finish_cancel_requests());
+    if let Some(Error::Stop(problem)) = result.as_mut().err().and_then(anyhow::Error::downcast_mut) {
+        recover.adapt_fix(&mut problem.cure);
+    }
     result
 }
 

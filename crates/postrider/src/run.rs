@@ -73,7 +73,8 @@ pub(crate) async fn run(loaded: Loaded, recent: Recent) -> anyhow::Result<ExitCo
             );
             ExitCode::SUCCESS
         }
-        Exit::Fatal(problem) => {
+        Exit::Fatal(mut problem) => {
+            config.recover.adapt_fix(&mut problem.cure);
             error!("{problem}");
             ExitCode::FAILURE
         }

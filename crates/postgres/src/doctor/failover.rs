@@ -135,7 +135,8 @@ impl ServerFacts {
         (self.standby_has_logical_slot == Some(false)).then(|| {
             let what = format!("no standby reports a copy of the slot {slot}");
             let why = format!(
-                "if one is promoted, undelivered events must be recovered from the outbox table; {advice}"
+                "if one is promoted, undelivered events must be recovered from the outbox table; {advice}; ignore \
+                 this if the physical slots belong only to backup tools"
             );
             Finding::warning(FindingCode::StandbySlot, what, why)
         })

@@ -36,7 +36,6 @@ pub(super) struct ServerFacts {
     pub(super) synchronous_standby_names: String,
     pub(super) synchronized_standby_slots: Option<String>,
     idle_slot_timeout: Option<String>,
-    /// The physical slots. If any is active, the others are left out, because waiting for them would stop delivery.
     pub(super) standby_slots: Vec<String>,
     /// Whether any standby has a logical slot, which its feedback reports as the `catalog_xmin` of its physical slot. `None` if
     /// none has reported one, and none is connected.
@@ -167,8 +166,7 @@ select jsonb_build_object(
   'idle_slot_timeout', current_setting('idle_replication_slot_timeout', true),
   'standby_slots', coalesce((
     select jsonb_agg(slot_name order by slot_name) from pg_replication_slots
-    where slot_type = 'physical' and not temporary
-      and active = (select bool_or(active) from pg_replication_slots where slot_type = 'physical' and not temporary)), '[]'),
+    where slot_type = 'physical' and not temporary), '[]'),
   'standby_has_logical_slot', (
     select bool_or(catalog_xmin is not null) from pg_replication_slots
     where slot_type = 'physical' and not temporary and (active or catalog_xmin is not null)),

@@ -52,18 +52,10 @@ pub(super) async fn check(config: &Config, destinations: &mut Destinations) -> V
     findings.extend(row_selection_findings(&admin, &target, config).await);
     findings.extend(time_findings(&admin, &target, config).await);
     findings.extend(access_findings(&admin, &target).await);
-    if !config.recover.failover {
-        findings.iter_mut().flat_map(|finding| &mut finding.cure).for_each(keep_failover_flag_off);
+    for finding in &mut findings {
+        config.recover.adapt_fix(&mut finding.cure);
     }
     findings
-}
-
-/// Adds `--no-failover` to a step of a fix that may create the slot. Such a command does not read `recover.failover`.
-fn keep_failover_flag_off(step: &mut String) {
-    let commands = ["postrider init", "postrider recover", "postrider slot create"];
-    if commands.iter().any(|command| step.starts_with(command)) && !step.contains("--inbox") {
-        step.push_str(" --no-failover");
-    }
 }
 
 /// Checks what the relay reads from: the slot and the publication, or the polling triggers.

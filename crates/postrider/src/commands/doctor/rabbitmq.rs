@@ -312,9 +312,10 @@ fn outage_finding(outage: &Outage, endpoint: &Endpoint) -> Finding {
             Code::BrokerUnreachable,
             "check that the broker is running, and the URL's host, port and scheme",
         ),
-        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed | OutageKind::Broken => {
-            error(Code::BrokerUnreachable, "")
+        OutageKind::Broken => {
+            error(Code::BrokerUnreachable, "if the URL is right, see the broker's log for the cause")
         }
+        OutageKind::Exchange | OutageKind::Silent | OutageKind::Closed => error(Code::BrokerUnreachable, ""),
     }
 }
 

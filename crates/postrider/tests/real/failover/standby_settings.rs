@@ -118,8 +118,10 @@ mod extended {
 
         // The setting alone silences nothing while the standby has no copy.
         admin.expect(&["slot", "drop", "--yes"]).await?;
-        let report = admin.output(&["doctor"]).await?;
-        ensure!(report.stdout.contains("postrider recover --no-failover"), "{report}");
+        for command in ["doctor", "status", "run"] {
+            let printed = one_host.output(&[command]).await?.to_string();
+            ensure!(printed.contains("postrider recover --no-failover"), "{printed}");
+        }
         admin.expect(&["slot", "create", "--no-failover"]).await?;
         wait_findings(&one_host, &["PR-047", "PR-052"]).await?;
 
