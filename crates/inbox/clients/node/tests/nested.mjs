@@ -7,7 +7,7 @@ import { describe, it } from 'node:test';
 import { setImmediate, setTimeout } from 'node:timers/promises';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
-import { PoisonError, Processor, withDrizzle } from 'postrider';
+import { emit, PoisonError, Processor, withDrizzle } from 'postrider';
 import { deliver } from 'postrider/testing';
 
 const url = process.env.DATABASE_URL;
@@ -26,7 +26,8 @@ const ignore = () => {};
 
 const ROLLED_BACK = /outlived its handler and was rolled back: await it/;
 const UNFINISHED = /outlived its handler and did not finish: await it/;
-const NOT_AWAITED = /outlived its handler and .*: await it/;
+const OVERLAPPED = /overlapped other work and was rolled back: await it/;
+const NOT_AWAITED = /a nested transaction .*: await it/;
 
 /** A promise with a function that fulfils it. */
 function signal() {
@@ -64,6 +65,20 @@ const givingUp = (depth, finish) => async (tx) => {
   await Promise.race([nest(tx, depth, step), started]);
   await insert(tx, 'own');
   setImmediate().then(returned.send);
+};
+
+/** Returns a handler that calls `work` while a step is open, and then awaits the step's rollback. */
+const beside = (work) => async (tx) => {
+  const [started, worked] = [signal(), signal()];
+  const step = tx.transaction(async (inner) => {
+    await insert(inner, 'half');
+    started.send();
+    await worked.then(LATE_STEPS.fails);
+  });
+  await started;
+  await work(tx);
+  worked.send();
+  await assert.rejects(step, /the step failed/);
 };
 
 const LATE_STEPS = {
@@ -133,6 +148,82 @@ for (const driver of Object.keys(DRIVERS)) {
       });
     }
 
+    for (const [name, write] of Object.entries({
+      row: (tx) => insert(tx, 'own'),
+      'row from a WITH query': (tx) => tx.execute("with it as (insert into written values ('own')) select 1"),
+      event: (tx) => emit(tx, { aggregateType: 'a', aggregateId: 'b', eventType: 'c', payload: {} }),
+    })) {
+      it(`a step that undoes the handler's ${name} before that returns fails the attempt`, async (t) => {
+        const { handle } = await open(t, driver);
+        await assert.rejects(handle(beside(write)), OVERLAPPED);
+      });
+    }
+
+    it('a handler may read beside a step that rolls back', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const read = (tx) => tx.execute('with it as (select 1) select * from it');
+      await handle(beside((tx) => tx.execute('select 1').then(() => read(tx))));
+      assert.deepEqual(await written(), []);
+    });
+
+    it("a write that closely follows a step's failure is kept, or fails the attempt", async (t) => {
+      const { db, handle, written } = await open(t, driver);
+      for (let ticks = 0; ticks < 12; ticks++) {
+        const failing = signal();
+        const step = async (tx) => {
+          await insert(tx, 'half');
+          failing.send();
+          throw new Error('the step failed');
+        };
+        const handler = async (tx) => {
+          await Promise.race([tx.transaction(step), failing]);
+          for (let tick = 0; tick < ticks; tick++) await null;
+          await insert(tx, 'own');
+        };
+        const isKept = await handle(handler).catch((error) => assert.match(error.message, NOT_AWAITED));
+        assert.deepEqual(await written(), isKept ? ['own'] : []);
+        await db.execute('delete from written');
+      }
+    });
+
+    it('an awaited step may undo what it has sent through the outer transaction or a queue', async (t) => {
+      const { handle, written } = await open(t, driver);
+      await handle(async (tx) => {
+        const job = signal();
+        const done = job.then((run) => run());
+        const step = async (inner) => {
+          await insert(tx, 'outer');
+          job.send(() => insert(inner, 'queued'));
+          await done.then(LATE_STEPS.fails);
+        };
+        await assert.rejects(tx.transaction(step), /the step failed/);
+        await insert(tx, 'own');
+      });
+      assert.deepEqual(await written(), ['own']);
+    });
+
+    it('a late step that has recovered from the failure of a step inside it is committed', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const wrote = signal();
+      const step = async (tx) => {
+        await assert.rejects(tx.transaction((inner) => insert(inner, 'undone').then(LATE_STEPS.fails)));
+        await insert(tx, 'kept');
+        wrote.send();
+        await setTimeout(20);
+      };
+      await handle((tx) => Promise.race([tx.transaction(step), wrote]));
+      assert.deepEqual(await written(), ['kept']);
+    });
+
+    it("a step uses the dialect of the application's view of the transaction", async (t) => {
+      const { handle } = await open(t, driver);
+      await handle(async (tx) => {
+        const dialect = Object.create(tx.dialect);
+        const view = Object.create(tx, { dialect: { value: dialect } });
+        await view.transaction(async (inner) => assert.equal(inner.dialect, dialect));
+      });
+    });
+
     it('a late step that has sent all its statements is committed if it succeeds', async (t) => {
       const { handle, written } = await open(t, driver);
       assert.equal(await handle(givingUp(1, () => setTimeout(20))), 'process');
@@ -171,7 +262,7 @@ for (const driver of Object.keys(DRIVERS)) {
         await assert.rejects(tx.transaction(failing), /the step failed/);
         setImmediate().then(returned.send);
       };
-      await assert.rejects(handle(handler), /overlapped one that was rolled back: await it/);
+      await assert.rejects(handle(handler), OVERLAPPED);
       assert.deepEqual(await written(), []);
     });
 
@@ -290,7 +381,7 @@ it("Postgres.js fails an attempt if a late step recovers from a rollback of the 
     tx.transaction((outer) => outer.transaction(failing).catch(ignore));
     await returned;
   };
-  await assert.rejects(handle(handler), ROLLED_BACK);
+  await assert.rejects(handle(handler), OVERLAPPED);
   assert.deepEqual(await written(), []);
 });
 

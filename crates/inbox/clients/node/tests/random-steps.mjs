@@ -76,8 +76,10 @@ class Scope {
     }
     const step = Object.assign(new Scope(), { isAwaited: wait === 'awaited' });
     this.steps.push(step);
-    const noteRejection = () => {
+    const noteRejection = (error) => {
       step.isRejected = true;
+      // Another step's SQL error can make RELEASE fail. If the library refuses RELEASE, it keeps the work.
+      if (!/the handler has returned/.test(error.cause ?? error)) step.state = 'failed';
     };
     const settled = tx.transaction((inner) => step.run(inner, actions, end)).catch(noteRejection);
     if (wait === 'awaited') await settled;
@@ -121,21 +123,20 @@ async function check(db, processor, actions) {
     return 'failed';
   }
   for (const step of late) assert.notEqual(step.state, 'running');
-  if (failedEarly && !isOrderly) {
-    // As the manual says, a rollback while the handler runs can undo its other work. A late step must still be whole.
-    for (const step of late.filter(({ state }) => state === 'returned')) {
-      const kept = step.rows.filter((row) => written.includes(row));
-      assert.ok([0, step.rows.length].includes(kept.length), 'half of a late step was committed');
-    }
-    return 'overlapping';
-  }
-  assert.deepEqual(written, handler.expected.sort());
+  // A step that was abandoned inside a failed one can still write after that rollback.
+  const failed = handler.nested.filter((step) => step.state === 'failed');
+  const orphans = failed.flatMap((step) => step.nested.filter((inner) => !inner.isAwaited));
+  const leftovers = orphans.flatMap((step) => [step, ...step.nested]).flatMap((step) => step.rows);
+  assert.deepEqual(
+    written.filter((row) => !leftovers.includes(row)),
+    handler.expected.sort(),
+  );
   return late.length > 0 ? 'late' : 'in time';
 }
 
 describe('random handlers', { concurrency: true, timeout: 600_000 }, () => {
   for (const [driver, connect] of Object.entries(DRIVERS)) {
-    it(`a late step never leaves a part of a message's work with ${driver}`, async (t) => {
+    it(`a step never leaves a part of a message's work with ${driver}`, async (t) => {
       const cases = {};
       const runLane = async (_, lane) => {
         const db = connect();

@@ -7,7 +7,14 @@ import { ignore, noteBorrowed } from './application-pool';
 import { isPostgresJs, whileConnected } from './postgres-js';
 import { isPrisma8, type Prisma8Transaction, prisma8Queryable } from './prisma8';
 import { RETURNED, withClient } from './revocable';
-import { ACCEPTED, type Database, nestedAdapters, ownAdapters, type Queryable } from './sql';
+import {
+  ACCEPTED,
+  type Database,
+  drizzleStatement,
+  nestedAdapters,
+  ownAdapters,
+  type Queryable,
+} from './sql';
 
 interface PrismaTransaction {
   $queryRawUnsafe(text: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -164,10 +171,8 @@ function prismaQueryable(transaction: PrismaTransaction): Queryable {
 function drizzleQueryable(transaction: DrizzleTransaction): Queryable {
   return {
     async query(text, values) {
-      // Drizzle's `sql` would build this object, but bundlers fail on an import of a package that is not installed.
-      const statement = { getSQL: () => ({ toQuery: () => ({ sql: text, params: values }) }) };
       try {
-        const result = await transaction.execute(statement as never);
+        const result = await transaction.execute(drizzleStatement(text, values) as never);
         return Array.isArray(result) ? { rows: result } : (result as { rows: unknown[] });
       } catch (error) {
         if (!(error instanceof Error && 'params' in error)) throw error;

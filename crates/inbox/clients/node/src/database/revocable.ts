@@ -5,10 +5,11 @@
  */
 
 import type { Client } from 'pg';
-import { type Step, Steps } from './steps';
+import { drizzleStatement } from './sql';
+import { inStep, type Step, Steps } from './steps';
 
 type Members = Record<PropertyKey, unknown>;
-type Drizzle = { execute(statement: string): Promise<unknown>; transaction(work: Work): Promise<unknown> };
+type Drizzle = { execute(statement: object): Promise<unknown>; transaction(work: Work): Promise<unknown> };
 type Work = (client: object) => unknown;
 type Send = (...values: unknown[]) => Promise<unknown>;
 
@@ -28,7 +29,7 @@ export async function lend<T>(transaction: T, handler: (transaction: T) => unkno
     if (steps.areOpen) {
       // Only the late steps of Postgres.js may send further statements.
       if (!hasSavepoint(members)) guard.isRevoked = true;
-      await steps.waitForLate(() => (transaction as Drizzle).execute('select 1'));
+      await steps.waitForLate(() => (transaction as Drizzle).execute(drizzleStatement('select 1', [])));
     }
     steps.requireFinished();
   } catch (error) {
@@ -46,7 +47,7 @@ export class Guard {
   /** @param reason Tells the sender of a refused statement why the transaction has ended. */
   constructor(
     private readonly reason: string,
-    private readonly steps = new Steps(),
+    private readonly steps?: Steps,
   ) {}
 
   /** A view of a pg client or a Drizzle transaction. */
@@ -63,22 +64,25 @@ export class Guard {
         if (name === RETURNED) return this.isRevoked;
         const member = (target as Members)[name];
         if (typeof member !== 'function' || !SENDING.includes(name)) return member;
-        return (...values: unknown[]) => this.call(member.bind(target), name, values, owner);
+        return (...values: unknown[]) => inStep(owner, () => this.call(member.bind(target), name, values));
       },
     });
   }
 
-  private call(send: Send, name: PropertyKey, values: unknown[], owner?: Step): unknown {
+  private call(send: Send, name: PropertyKey, values: unknown[]): unknown {
     const callback = values.at(-1);
     if (this.isRevoked) return this.refuse(name, callback);
-    this.steps.noteStatement(owner);
-    if (name !== 'savepoint' || typeof callback !== 'function') return send(...values);
-    const start = (work: Work) => send(...values.slice(0, -1), work);
-    return this.steps.track(owner, (step) => this.savepoint(start, callback as Work, step));
+    if (name === 'savepoint' && typeof callback === 'function') {
+      const start = (work: Work) => send(...values.slice(0, -1), work);
+      const run = (step?: Step) => this.savepoint(start, callback as Work, step);
+      return this.steps ? this.steps.track(run) : run();
+    }
+    this.steps?.noteStatement(String(Object(values[0]).text ?? values[0]));
+    return send(...values);
   }
 
   private refuse(name: PropertyKey, callback: unknown): unknown {
-    this.steps.noteRefusal();
+    this.steps?.noteRefusal();
     const error = new Error(
       `the transaction has ended: ${this.reason}, so its database connection can no longer be used`,
     );
@@ -89,7 +93,7 @@ export class Guard {
   }
 
   /** Runs a step of Postgres.js, and hides its end from the driver once the connection has been revoked. */
-  private savepoint(start: (work: Work) => Promise<unknown>, work: Work, step: Step): Promise<unknown> {
+  private savepoint(start: (work: Work) => Promise<unknown>, work: Work, step?: Step): Promise<unknown> {
     return new Promise((resolve, reject) => {
       start(async (client) => {
         try {
@@ -108,17 +112,31 @@ export class Guard {
   }
 
   /** Tracks the steps of Drizzle on pg, which sends their SAVEPOINT and RELEASE as ordinary statements. */
-  private withSteps(transaction: Drizzle, parent?: Step): object {
-    const start = (work: Work, step: Step) =>
-      transaction.transaction(async (inner) => {
-        const value = await work(this.withSteps(inner as Drizzle, step));
-        this.steps.noteSuccess(step); // The commit keeps its work even if RELEASE is refused.
-        return value;
-      });
-    const nest = (work: Work) =>
-      this.isRevoked ? transaction.transaction(work) : this.steps.track(parent, (step) => start(work, step));
-    return Object.create(transaction, { transaction: { value: nest, writable: true, configurable: true } });
+  private withSteps(transaction: Drizzle, owner?: Step): object {
+    const nest = (receiver: unknown, work: Work) => {
+      const start = (run: Work) => transaction.transaction.call(receiver, run);
+      const { steps } = this;
+      if (this.isRevoked || !steps) return start(work);
+      return steps.track((step) =>
+        start(async (inner) => {
+          const view = withClient(inner as Members, (client) => ownedBy(step, client));
+          const value = await work(this.withSteps(view as Drizzle, step));
+          steps.noteSuccess(step); // The commit keeps its work even if RELEASE is refused.
+          return value;
+        }),
+      );
+    };
+    function value(this: unknown, work: Work): Promise<unknown> {
+      return inStep(owner, () => nest(this ?? transaction, work));
+    }
+    return Object.create(transaction, { transaction: { value, writable: true, configurable: true } });
   }
+}
+
+/** A view of a lent pg client, whose statements belong to `step`. */
+function ownedBy(step: Step, client: object): object {
+  const query: Send = (...values) => inStep(step, () => (client as { query: Send }).query(...values));
+  return Object.create(client, { query: { value: query, writable: true, configurable: true } });
 }
 
 /** The pg client of a transaction, if that shows it. pg-native does not count, because it has no socket. */

@@ -82,3 +82,8 @@ export class Pipelined implements Queryable {
 export function interval(ms: number): string {
   return `${Math.trunc(ms / 3_600_000)} hours ${(ms % 3_600_000).toFixed(3)} ms`;
 }
+
+/** Drizzle's `sql` would build this object, but bundlers fail on an import of a package that is not installed. */
+export function drizzleStatement(text: string, values: unknown[]): object {
+  return { getSQL: () => ({ toQuery: () => ({ sql: text, params: values }) }) };
+}

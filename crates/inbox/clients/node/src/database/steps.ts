@@ -2,26 +2,33 @@
  * Decides whether a handler's nested transactions of Drizzle, or steps, allow its work to be committed.
  *
  * A step is a savepoint on the handler's connection. Its rollback therefore undoes every statement since it began,
- * whoever has sent that, and a commit keeps whatever an unfinished step has sent. A step that is still open when its
- * handler returns is late. The attempt fails unless each late step succeeds within a short time, and none has lost a
- * statement to the rollback of another.
+ * whoever has sent that, and a commit keeps whatever an unfinished step has sent. The attempt fails unless:
+ *
+ * - nothing else has written while a step was open that then rolled back, and
+ * - each late step, which is one that is still running when its handler returns, succeeds within a short time.
  */
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
 
 /** The longest wait for late steps. The handler may have given up one that never ends. */
 const LIMIT_MS = 1000;
 const PAUSE_MS = 1;
 
+/** A statement that is taken to write nothing. The library writes by selecting its own functions. */
+const READ = /^[\s(]*(select\b(?! postrider\.)|with\b(?!.*\b(insert|update|delete|merge)\b))/is;
+
 export interface Step {
   readonly parent?: Step;
   /** The promise that the handler got. */
   result?: Promise<unknown>;
-  /** A statement from outside has followed its savepoint, so its rollback would undo that too. */
+  /** A write from outside has followed its savepoint, so its rollback would undo that too. */
   isOverlapped?: boolean;
-  /** The rollback of another step may have undone a part of it. */
-  isDamaged?: boolean;
+  isRolledBack?: boolean;
 }
+
+/** The step whose code is running. A step may use its handler's client, so the client does not show that. */
+const running = new AsyncLocalStorage<Step | undefined>();
 
 /** The steps of one handler. */
 export class Steps {
@@ -33,10 +40,10 @@ export class Steps {
     return this.open.size > 0;
   }
 
-  /** Starts a step, which is open until its promise has settled. A rejection means that it was rolled back. */
-  track(parent: Step | undefined, start: (step: Step) => Promise<unknown>): Promise<unknown> {
-    const step: Step = { parent };
-    step.result = start(step).then(
+  /** Starts a step inside the running one. It is open until its promise has settled. */
+  track(start: (step: Step) => Promise<unknown>): Promise<unknown> {
+    const step: Step = { parent: running.getStore() };
+    step.result = running.run(step, start, step).then(
       (value) => {
         this.noteSuccess(step);
         return value;
@@ -50,9 +57,9 @@ export class Steps {
     return step.result;
   }
 
-  /** @param sender The step whose client was used. With pg, the steps share the handler's client. */
-  noteStatement(sender: Step | undefined): void {
-    for (const step of this.open) step.isOverlapped ||= !isWithin(sender, step);
+  noteStatement(text: string): void {
+    if (!this.areOpen || READ.test(text)) return;
+    for (const step of this.open) step.isOverlapped ||= !isWithin(running.getStore(), step);
   }
 
   /** A refused statement may belong to an open step, which might ignore the error. */
@@ -62,6 +69,7 @@ export class Steps {
 
   noteSuccess(step: Step): void {
     this.open.delete(step);
+    if (this.areLate && isInsideRollback(step)) this.fail('was rolled back');
   }
 
   /**
@@ -71,7 +79,6 @@ export class Steps {
    */
   async waitForLate(roundTrip: () => Promise<unknown>): Promise<void> {
     this.areLate = true;
-    if ([...this.open].some((step) => step.isDamaged)) this.fail('overlapped one that was rolled back');
     const isUndecided = () => this.areOpen && !this.failure;
     const end = performance.now() + LIMIT_MS;
     while (isUndecided() && performance.now() < end) await sleep(PAUSE_MS);
@@ -94,20 +101,35 @@ export class Steps {
   }
 
   private noteRollback(step: Step, cause: unknown): void {
-    if (!this.open.delete(step)) return;
-    const undoesOthers = step.isOverlapped || [...this.open].some((other) => isWithin(other, step));
-    if (undoesOthers) for (const other of this.open) other.isDamaged = true;
+    if (!this.open.delete(step) && this.areLate) return; // Only its RELEASE was refused.
+    step.isRolledBack = true;
     // A late step may recover from the failure of a step inside it.
-    const isContained = !undoesOthers && step.parent !== undefined && this.open.has(step.parent);
-    if (!this.areLate || isContained) return;
-    this.fail('was rolled back', { cause });
-    step.result?.catch(() => {}); // The attempt reports this error.
+    if (this.areLate && !(step.parent && this.open.has(step.parent))) {
+      this.fail('was rolled back', { cause });
+      step.result?.catch(() => {}); // The attempt reports this error.
+    } else if (step.isOverlapped) {
+      const text =
+        'a nested transaction overlapped other work and was rolled back: await it before the handler continues';
+      this.failure ??= new Error(text, { cause });
+    }
   }
 
   private fail(what: string, options?: ErrorOptions): void {
     const text = `a nested transaction outlived its handler and ${what}: await it before the handler returns`;
     this.failure ??= new Error(text, options);
   }
+}
+
+/**
+ * Calls `send` as a part of the step whose client is being used. The asynchronous context does not always show that
+ * step, for example in the callback of a shared queue.
+ */
+export function inStep<T>(owner: Step | undefined, send: () => T): T {
+  return !owner || isWithin(running.getStore(), owner) ? send() : running.run(owner, send);
+}
+
+function isInsideRollback({ parent }: Step): boolean {
+  return parent !== undefined && (parent.isRolledBack || isInsideRollback(parent));
 }
 
 function isWithin(step: Step | undefined, outer: Step): boolean {
