@@ -63,7 +63,7 @@ pub mod internal {
     pub use crate::marking::{KeyColumns, RowKey, SentRow};
     pub use crate::message::{CONTENT_ENCODING, REPLY_TO};
     pub use crate::outbox::{COPY_MARKER, filter_can_match, filter_matches};
-    pub use crate::pgoutput::{AssembleError, Assembler, Committed, Question};
+    pub use crate::pgoutput::{AssembleError, Assembler, Committed, Question, decode_frame};
     pub use crate::quarantine::waiting::WaitingStats;
     pub use crate::shell::{Quotes, ShellCommand, is_hidden};
 }

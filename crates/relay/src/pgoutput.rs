@@ -6,7 +6,7 @@ mod frame;
 mod lsn;
 
 pub use assemble::{AssembleError, Assembler, Committed, Question};
-pub use decode::DecodeError;
+pub use decode::{DecodeError, decode_frame};
 pub(crate) use decode::{Decoded, RelationMessage, Value, decode};
 pub use frame::Frame;
 pub use lsn::{Lsn, LsnError, Position, PositionError};

@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::change::{Item, Mapper};
 use crate::mapping::{EventRow, Mapped, Settings, UnmappableRow};
 use crate::message::{AggregateKey, HeaderValue};
 use crate::outbox::RelationName;
-use crate::pgoutput::{Decoded, Lsn, Position, decode};
+use crate::pgoutput::{Decoded, Frame, Lsn, Position, decode, decode_frame};
 
 const DEFAULT: &[u8] = include_bytes!("../../corpus/default.bin");
 const TYPES: &[u8] = include_bytes!("../../corpus/types.bin");
@@ -104,21 +105,22 @@ fn transcript(recording: &[u8], settings: Settings) -> String {
     let mut position = POSITION;
     let mut lines = String::new();
     for message in messages(recording) {
-        let decoded = decode(message).unwrap();
-        if let Decoded::Begin { commit_lsn, .. } = decoded {
-            position = Position { commit_lsn, index: 0 };
-        }
-        let line = match decoded {
-            Decoded::Begin { .. } => "begin".to_owned(),
-            Decoded::Commit { commit_lsn, end_lsn, .. } => {
+        let (frame, _) = decode_frame(Bytes::copy_from_slice(message)).unwrap();
+        let line = match frame {
+            Frame::Begin { commit_lsn, .. } => {
+                position = Position { commit_lsn, index: 0 };
+                "begin".to_owned()
+            }
+            Frame::Commit { commit_lsn, end_lsn, .. } => {
                 assert_eq!(commit_lsn, position.commit_lsn, "begin announces the commit LSN");
                 assert!(commit_lsn < end_lsn);
                 "commit".to_owned()
             }
-            Decoded::Message { transactional, prefix, content, .. } => {
-                format!("message {:?} {:?} transactional={transactional}", text(prefix), text(content))
+            Frame::Message { transactional, prefix, content } => {
+                format!("message {:?} {:?} transactional={transactional}", text(&prefix), text(&content))
             }
-            decoded => {
+            _ => {
+                let decoded = decode(message).unwrap();
                 let change = mapper.map_change(message, position).unwrap();
                 let index = position.index;
                 position.index += u32::from(change.is_row());

@@ -3,8 +3,10 @@
 //! Invalid input produces an error, never a panic, and values are borrowed from the frame. Names are kept as
 //! bytes, because a `SQL_ASCII` database can contain invalid UTF-8.
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::frame::Frame;
 use super::lsn::Lsn;
 
 /// One message, borrowed from its frame.
@@ -85,10 +87,40 @@ pub struct DecodeError {
     pub at: usize,
 }
 
+/// Turns one message into a frame. For a begin message, it also returns the transaction's id. A change is left undecoded
+/// until the relay reads it.
+pub fn decode_frame(message: Bytes) -> Result<(Frame, Option<u32>), DecodeError> {
+    if matches!(message.first(), Some(b'B' | b'C' | b'M')) {
+        match fields(&mut Reader::new(&message))? {
+            Decoded::Begin { commit_lsn, committed_us, xid } => {
+                return Ok((Frame::Begin { commit_lsn, committed_us }, Some(xid)));
+            }
+            Decoded::Commit { commit_lsn, end_lsn, .. } => {
+                return Ok((Frame::Commit { commit_lsn, end_lsn }, None));
+            }
+            Decoded::Message { transactional, prefix, content, .. } => {
+                let (prefix, content) = (message.slice_ref(prefix), message.slice_ref(content));
+                return Ok((Frame::Message { transactional, prefix, content }, None));
+            }
+            _ => {}
+        }
+    }
+    Ok((Frame::Change(message), None))
+}
+
 /// Decodes one message. Trailing bytes are an error.
 pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
     let mut reader = Reader::new(frame);
-    let decoded = match reader.u8("message type")? {
+    let decoded = fields(&mut reader)?;
+    if reader.remaining() > 0 && !matches!(decoded, Decoded::Unknown(_)) {
+        return Err(reader.expected("end of message"));
+    }
+    Ok(decoded)
+}
+
+#[inline]
+fn fields<'a>(reader: &mut Reader<'a>) -> Result<Decoded<'a>, DecodeError> {
+    Ok(match reader.u8("message type")? {
         b'B' => {
             let commit_lsn = reader.lsn("commit LSN")?;
             let committed_us = reader.time()?;
@@ -104,7 +136,7 @@ pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
             commit_lsn: reader.lsn("origin's commit LSN")?,
             name: reader.name("origin name")?,
         },
-        b'R' => Decoded::Relation(relation(&mut reader)?),
+        b'R' => Decoded::Relation(relation(reader)?),
         b'Y' => Decoded::Type {
             id: reader.u32("type id")?,
             schema: reader.name("type schema")?,
@@ -113,21 +145,20 @@ pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
         b'I' => {
             let relation = reader.u32("relation id")?;
             reader.type_byte(b'N', "type byte N of a new row")?;
-            Decoded::Insert { relation, new: tuple(&mut reader)? }
+            Decoded::Insert { relation, new: tuple(reader)? }
         }
         b'U' => {
             let relation = reader.u32("relation id")?;
-            let old = old_tuple(&mut reader)?;
+            let old = old_tuple(reader)?;
             reader.type_byte(b'N', "type byte K, O or N of a row")?;
-            Decoded::Update { relation, old, new: tuple(&mut reader)? }
+            Decoded::Update { relation, old, new: tuple(reader)? }
         }
         b'D' => {
             let relation = reader.u32("relation id")?;
-            let old =
-                old_tuple(&mut reader)?.ok_or_else(|| reader.expected("type byte K or O of an old row"))?;
+            let old = old_tuple(reader)?.ok_or_else(|| reader.expected("type byte K or O of an old row"))?;
             Decoded::Delete { relation, old }
         }
-        b'T' => truncate(&mut reader)?,
+        b'T' => truncate(reader)?,
         b'M' => {
             let transactional = reader.u8("message flags")? & 1 == 1;
             let lsn = reader.lsn("message LSN")?;
@@ -135,12 +166,8 @@ pub(crate) fn decode(frame: &[u8]) -> Result<Decoded<'_>, DecodeError> {
             let length = reader.length("content length")?;
             Decoded::Message { transactional, lsn, prefix, content: reader.bytes(length, "content")? }
         }
-        type_byte => return Ok(Decoded::Unknown(type_byte)),
-    };
-    if reader.at < frame.len() {
-        return Err(reader.expected("end of message"));
-    }
-    Ok(decoded)
+        type_byte => Decoded::Unknown(type_byte),
+    })
 }
 
 fn relation<'a>(reader: &mut Reader<'a>) -> Result<RelationMessage<'a>, DecodeError> {

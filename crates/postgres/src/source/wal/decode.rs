@@ -1,13 +1,13 @@
 //! Decodes the messages of a replication stream into the relay's frames.
 //!
-//! pgwire-replication parses the envelope of a message. The transaction boundaries and logical messages inside it are
-//! decoded here (PostgreSQL manual, "Logical Replication Message Formats").
+//! pgwire-replication parses the envelope of a message, and `postrider-relay` the pgoutput message inside it.
 
-use bytes::{Buf as _, Bytes};
-use pgwire_replication::protocol::{PG_EPOCH_MICROS, ReplicationCopyData, parse_copy_data};
+use bytes::Bytes;
+use pgwire_replication::protocol::{ReplicationCopyData, parse_copy_data};
+use postrider_relay::internal::decode_frame;
 use postrider_relay::{Frame, Lsn};
 
-use crate::connect::wire::{WireError, take};
+use crate::connect::wire::WireError;
 
 /// The transaction being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,43 +48,25 @@ pub(super) fn open_envelope(body: Bytes) -> Result<(Content, Lsn), WireError> {
 }
 
 pub(super) fn decode(content: Content) -> Result<Received, WireError> {
-    let (frame, begins) = match content {
+    let (frame, xid) = match content {
         Content::Keepalive { wal_end, reply_requested } => {
             (Frame::Keepalive { wal_end, reply_requested }, None)
         }
-        Content::Pgoutput(message) => decode_pgoutput(message)?,
+        Content::Pgoutput(message) => {
+            decode_frame(message).map_err(|_| WireError::connection("the server sent a truncated message"))?
+        }
+    };
+    let begins = match (&frame, xid) {
+        (&Frame::Begin { commit_lsn, .. }, Some(xid)) => Some(OpenTransaction { commit_lsn, xid }),
+        _ => None,
     };
     Ok(Received { frame, begins })
 }
 
-fn decode_pgoutput(mut data: Bytes) -> Result<(Frame, Option<OpenTransaction>), WireError> {
-    if !matches!(data.first(), Some(b'B' | b'C' | b'M')) {
-        return Ok((Frame::Change(data), None));
-    }
-    Ok(match data.get_u8() {
-        b'B' => {
-            let commit_lsn = Lsn(data.try_get_u64()?);
-            let committed_us = data.try_get_i64()?.saturating_add(PG_EPOCH_MICROS);
-            let begins = OpenTransaction { commit_lsn, xid: data.try_get_u32()? };
-            (Frame::Begin { commit_lsn, committed_us }, Some(begins))
-        }
-        b'C' => {
-            let _flags = data.try_get_u8()?;
-            let (commit_lsn, end_lsn) = (Lsn(data.try_get_u64()?), Lsn(data.try_get_u64()?));
-            let _committed_at = data.try_get_i64()?;
-            (Frame::Commit { commit_lsn, end_lsn }, None)
-        }
-        _ => {
-            let (transactional, _lsn) = (data.try_get_u8()? & 1 != 0, data.try_get_u64()?);
-            let prefix = data.split_to(data.iter().take_while(|&&byte| byte != 0).count());
-            let (_terminator, length) = (data.try_get_u8()?, data.try_get_u32()?);
-            (Frame::Message { transactional, prefix, content: take(&mut data, length as usize)? }, None)
-        }
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use pgwire_replication::protocol::PG_EPOCH_MICROS;
+
     use super::*;
 
     #[test]

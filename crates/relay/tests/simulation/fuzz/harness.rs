@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_relay::internal::{EventRow, Item};
+use postrider_relay::internal::{EventRow, Item, decode_frame};
 use postrider_relay::quarantine::PositionPage;
 use postrider_relay::quarantine::task::{RowCounts, Task, TaskOutput, TaskResult};
 use postrider_relay::{
@@ -315,24 +315,10 @@ fn task_result(task: &Task) -> TaskResult {
     TaskResult { output, change: RowCounts::default(), last_decision: 0 }
 }
 
-/// Imitates the replication client, which decodes begin, commit and logical messages itself.
+/// A message that the reader refuses is passed on as a change, which ends the session too.
 fn frame(message: &[u8]) -> Frame {
-    match (message.first(), message.len()) {
-        (Some(b'B'), 21) => Frame::Begin {
-            commit_lsn: Lsn(wire::number(message, 1)),
-            committed_us: wire::number(message, 9).cast_signed().saturating_add(EPOCH_US),
-        },
-        (Some(b'C'), 26) => Frame::Commit {
-            commit_lsn: Lsn(wire::number(message, 2)),
-            end_lsn: Lsn(wire::number(message, 10)),
-        },
-        (Some(b'M'), 15..) => Frame::Message {
-            transactional: message[1] & 1 == 1,
-            prefix: Bytes::from_static(b"wal"),
-            content: Bytes::copy_from_slice(&message[14..]),
-        },
-        _ => Frame::Change(Bytes::copy_from_slice(message)),
-    }
+    let message = Bytes::copy_from_slice(message);
+    decode_frame(message.clone()).map_or(Frame::Change(message), |(frame, _)| frame)
 }
 
 /// Checks that the message is within AMQP's limits and has no reserved or duplicate header.

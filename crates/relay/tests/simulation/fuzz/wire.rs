@@ -74,8 +74,3 @@ pub(crate) fn described(message: &[u8]) -> Option<Described<'_>> {
 pub(crate) fn relation_of(message: &[u8]) -> Option<u32> {
     message.get(1..5).map(|id| u32::from_be_bytes(id.try_into().expect("four bytes")))
 }
-
-/// A big-endian number of eight bytes.
-pub(crate) fn number(message: &[u8], at: usize) -> u64 {
-    u64::from_be_bytes(message[at..at + 8].try_into().expect("eight bytes"))
-}
