@@ -9,6 +9,7 @@ mod sessions;
 
 use anyhow::{Result, bail};
 use postrider_postgres::{Quarantine, SlotStream};
+use postrider_relay::quarantine::task::{RowCause, RowToStore, Task};
 use postrider_relay::quarantine::{FailedRetry, Job, JobResult, NewRow, ParkedAggregate, Scope};
 use postrider_relay::{Position, Reason};
 
@@ -161,6 +162,35 @@ async fn park_changes_whole_aggregates_and_only_once() -> Result<()> {
     assert_eq!(fixture.release(&retry).await?.0, 2);
     assert_eq!(fixture.park(&first).await?, (0, keys(&["d"])));
     assert_eq!(fixture.states().await?, "delivered released released parked released parked released");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_row_that_is_erased_while_it_fails_parks_its_followers_only_under_scope_key() -> Result<()>
+{
+    let mut fixture = Fixture::ready("quarantine_finish").await?;
+    let rows = [(1, "a"), (2, "a"), (3, "b"), (4, "b")].map(|(number, id)| RowToStore {
+        cause: Some(RowCause::RejectingRoute),
+        ..fixture.row(number, id).into()
+    });
+    fixture.quarantine.perform_task(&Task::Store(rows.into())).await?;
+    let erase = "update postrider.quarantine q set state = 'discarded' where commit_lsn =
+                   (select min(commit_lsn) from postrider.quarantine where aggregate_key = q.aggregate_key)";
+    fixture.env.execute(erase).await?;
+    let failed = [(1, Scope::Event), (3, Scope::Key)].map(|(number, scope)| {
+        let row = FailedRetry {
+            position: fixture.at(number),
+            reason: Reason::Unrouted,
+            detail: String::new(),
+            attempts: 1,
+        };
+        (row, RowCause::Route, scope)
+    });
+    fixture
+        .quarantine
+        .perform_task(&Task::Finish { delivered: Vec::new(), failed: failed.into(), replays: Vec::new() })
+        .await?;
+    assert_eq!(fixture.states().await?, "discarded waiting discarded parked");
     Ok(())
 }
 

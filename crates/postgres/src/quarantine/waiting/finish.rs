@@ -110,8 +110,12 @@ impl Transaction<'_> {
                and aggregate_key = any (array(select q.aggregate_key from {NAMED} where q.scope = 'key'))
              returning {Waiting} as state, {SIZE} as size"
         );
+        // A row that was erased meanwhile has kept its old scope, so the table alone cannot tell whether it blocks others.
+        let blocking = failed.iter().filter(|(.., scope)| *scope == Scope::Key);
+        let (lsns, indexes): (Vec<_>, Vec<_>) = blocking.map(|(row, ..)| position::of(row.position)).unzip();
+        let blocking: [Parameter<'_>; 2] = [(&lsns, Type::PG_LSN_ARRAY), (&indexes, Type::INT8_ARRAY)];
         let quarantined =
-            self.remove(&heads, &parameters).await? + self.remove(&followers, &parameters[..2]).await?;
+            self.remove(&heads, &parameters).await? + self.remove(&followers, &blocking).await?;
         self.count(RowCounts { quarantined, ..RowCounts::default() });
         Ok(())
     }
