@@ -29,3 +29,13 @@ impl CloseCause {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_message_is_suspected_when_an_operator_or_a_shutdown_closes_the_connection() {
+        assert_eq!([200, 320].map(CloseCause::of), [CloseCause::Connection; 2]);
+    }
+}

@@ -154,6 +154,21 @@ mod tests {
     }
 
     #[test]
+    fn a_new_connection_has_to_earn_its_extra_lanes_again() {
+        let mut lanes = after_a_burst();
+        lanes.on_disconnect();
+        assert_eq!(allowed(&mut lanes, MS), 8);
+        confirm(&mut lanes, MS, 12);
+        assert_eq!(allowed(&mut lanes, MS), 12);
+    }
+
+    #[test]
+    fn a_successor_leaves_room_for_a_full_window() {
+        let has_spare = |weight| after_a_burst().has_spare(Load { lanes: 1, weight });
+        assert!(has_spare(22 * WINDOW) && !has_spare(22 * WINDOW + 1));
+    }
+
+    #[test]
     fn the_limit_falls_when_the_broker_slows_down() {
         let mut lanes = after_a_burst();
         confirm(&mut lanes, 100 * MS, 12);

@@ -211,7 +211,7 @@ impl Turns {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::AggregateHash;
+    use crate::message::{AggregateHash, Parts};
 
     const SECOND: Duration = Duration::from_secs(1);
 
@@ -235,6 +235,39 @@ mod tests {
         assert_eq!(turns.take(SECOND * 5, 10), [], "the probe has no result yet");
         reject(&mut turns, 1, SECOND * 5);
         assert_eq!(turns.take(SECOND * 6, 10), [unit(2)]);
+    }
+
+    #[test]
+    fn other_units_wait_for_a_rejecting_route_without_delaying_or_repeating_its_probe() {
+        let parts = Parts { exchange: "orders".into(), routing_key: "full", ..Parts::default() };
+        let message = Message::new(parts, &mut Vec::new()).unwrap();
+        let is_closed = |turns: &Turns, number| turns.closed_route(unit(number), &message).is_some();
+        let mut turns = Turns::default();
+        reject(&mut turns, 1, Duration::ZERO);
+        assert!(is_closed(&turns, 2));
+        reject(&mut turns, 2, SECOND / 2);
+        assert_eq!(turns.take(SECOND, 10), [unit(1)]);
+        assert!(!is_closed(&turns, 1) && is_closed(&turns, 3));
+        reject(&mut turns, 3, SECOND);
+        assert_eq!(turns.take(SECOND * 5, 10), []);
+        turns.settle(unit(1));
+        assert!(!is_closed(&turns, 4));
+        reject(&mut turns, 4, SECOND * 5);
+        assert_eq!(turns.take(SECOND * 5, 10), [], "the route has failed again");
+    }
+
+    #[test]
+    fn each_route_has_its_own_backoff_and_no_more_units_are_taken_than_were_asked_for() {
+        let mut turns = Turns::default();
+        for (number, seconds) in [(1, 1), (2, 1), (3, 9), (4, 1)] {
+            let route = Some(("orders".into(), (number % 3).to_string().into()));
+            turns.reject(unit(number), route, Failures::default(), |_| SECOND * seconds);
+        }
+        assert_eq!(turns.take(SECOND, 1), [unit(1)]);
+        assert_eq!(turns.take(SECOND, 10), [unit(2)]);
+        turns.settle(unit(1));
+        turns.push(unit(9));
+        assert_eq!(turns.take(SECOND, 1), [unit(9)]);
     }
 
     #[test]

@@ -1,21 +1,32 @@
 //! Scripted tests of individual rules.
 
+mod backfill;
 mod blocked;
 mod bottleneck;
+mod bounds;
 mod canary;
 mod cancel_retry;
 mod channel;
+mod decisions;
 mod deprecated_protocol;
 mod drain;
 mod env;
 mod extra_routes;
 mod hold;
+mod intake;
 mod isolation;
 mod limits;
 mod network;
 mod order;
+mod pacing;
 mod pipelining;
 mod quarantine;
+mod replays;
 mod routes;
+mod spilling;
+mod status;
+mod stored;
 mod stuck;
+mod timers;
+mod traces;
 mod waiting;

@@ -90,6 +90,15 @@ impl Broker {
         !self.flights.is_empty()
     }
 
+    pub(crate) fn state(&self) -> State {
+        self.state
+    }
+
+    /// The number of windows without a final result, and how many of them have stalled.
+    pub(crate) fn windows(&self) -> (usize, usize) {
+        (self.flights.len(), self.flights.iter().filter(|flight| flight.stalled).count())
+    }
+
     /// The messages whose verdict the relay has not received.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = (WindowId, Position)> {
         self.flights.iter().flat_map(|InFlight { window, verdicts, stalled }| {

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 /// Each of these must occur at least once over all seeds.
 #[cfg(feature = "all-tests")]
-pub(crate) const FAULTS: [&str; 52] = [
+pub(crate) const FAULTS: [&str; 57] = [
     "result from an earlier session",
     "broker blocked",
     "broker down",
     "channel closed",
+    "clean end: caught up",
+    "clean end: drained",
+    "clean end: session prepared",
     "check unreachable",
     "connection closed by a message",
     "confirm overdue",
@@ -39,6 +42,8 @@ pub(crate) const FAULTS: [&str; 52] = [
     "quarantine: event read again and found stored",
     "quarantine: park requested",
     "quarantine: next position page",
+    "quarantine: result delayed",
+    "quarantine: result from an earlier session",
     "quarantine: retry requested",
     "quarantine: row put back",
     "quarantine: retry cancelled",

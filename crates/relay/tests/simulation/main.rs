@@ -24,7 +24,9 @@ use std::panic::AssertUnwindSafe;
 
 use world::World;
 
-const QUICK_SEEDS: u64 = 250;
+const QUICK_SEEDS: u64 = 400;
+/// No test needs this many steps at one point in time. The limit turns an endless loop into a failure.
+const ENDLESS: usize = 50_000;
 
 fn env_number(name: &str) -> Option<u64> {
     #[expect(clippy::disallowed_methods, reason = "configures the test, not the state machine")]
@@ -37,11 +39,14 @@ fn simulate(seed: u64) -> BTreeMap<&'static str, u64> {
     run.unwrap_or_else(|_| panic!("seed {seed} failed: replay it with SIMULATION_SEED={seed}"))
 }
 
-/// Each seed runs twice, because a failing seed can be debugged only if it is reproducible.
+/// Some seeds run twice, because a failing seed can be debugged only if it is reproducible.
 #[test]
 fn guarantees_hold_under_random_faults() {
     for seed in env_number("SIMULATION_SEED").map_or(0..QUICK_SEEDS, |seed| seed..seed + 1) {
-        assert_eq!(simulate(seed), simulate(seed), "seed {seed} is not deterministic");
+        let counts = simulate(seed);
+        if seed % 10 == 9 {
+            assert_eq!(counts, simulate(seed), "seed {seed} is not deterministic");
+        }
     }
 }
 
@@ -57,7 +62,7 @@ mod extended {
         let mut totals = BTreeMap::from_iter(FAULTS.map(|fault| (fault, 0)));
         for seed in 0..env_number("SIMULATION_SEEDS").unwrap_or(SEEDS) {
             let counts = simulate(seed);
-            if (QUICK_SEEDS..SEEDS / 2).contains(&seed) {
+            if seed < SEEDS / 2 {
                 assert_eq!(counts, simulate(seed), "seed {seed} is not deterministic");
             }
             for (fault, count) in counts {

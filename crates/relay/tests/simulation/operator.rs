@@ -25,9 +25,19 @@ impl Operator {
     }
 
     /// Cancels, erases or sends a random row, or discards its aggregate. The application may cancel the row instead.
-    pub(crate) fn intervene(&mut self, faults: &mut Faults, table: &mut Table, wal: &mut Wal) {
-        let rows: Vec<_> =
+    pub(crate) fn intervene(
+        &mut self,
+        faults: &mut Faults,
+        table: &mut Table,
+        wal: &mut Wal,
+        in_flight: &[Position],
+    ) {
+        let mut rows: Vec<_> =
             table.rows.iter().filter(|(_, row)| !row.is_finished() && !row.is_cancelled).collect();
+        // Rows in flight are rare, so they take priority.
+        if rows.iter().any(|(at, _)| in_flight.contains(at)) {
+            rows.retain(|(at, _)| in_flight.contains(at));
+        }
         let Some((&at, row)) = faults.random.choice(rows).filter(|_| !self.is_old) else { return };
         if row.state == State::Scheduled
             && row.due_us > Some(table.database.now_us)

@@ -206,6 +206,21 @@ impl Oracle {
             .collect()
     }
 
+    pub(crate) fn is_complete(&self, at: Position, event: Event, table: &Table) -> bool {
+        self.confirmed.contains(&event) || table.rows.contains_key(&at) || self.accepted.contains(&event)
+    }
+
+    pub(crate) fn is_of_session(&self, window: WindowId) -> bool {
+        self.windows_of_session.contains(&window)
+    }
+
+    /// Checks that the table records every confirm of this session, so that the next session repeats no stored event.
+    pub(crate) fn session_ends_cleanly(&self, table: &Table) {
+        for row in table.rows.values().filter(|row| self.confirmed_in_session.contains(&row.event)) {
+            assert!(row.is_finished(), "the confirm of {row:?} is not recorded");
+        }
+    }
+
     pub(crate) fn reported(&mut self, position: Lsn, wal: &Wal, table: &Table) {
         for end in self.cancelled_replays.values_mut() {
             *end = end.filter(|&end| position < end);
@@ -219,10 +234,10 @@ impl Oracle {
             for (index, event) in (0..).zip(&transaction.rows) {
                 let Some(event) = event else { continue };
                 let at = Position { commit_lsn: transaction.commit_lsn, index };
-                let is_complete = self.confirmed.contains(event)
-                    || table.rows.contains_key(&at)
-                    || self.accepted.contains(event);
-                assert!(is_complete, "{event:?} was acknowledged while incomplete at {position}");
+                assert!(
+                    self.is_complete(at, *event, table),
+                    "{event:?} was acknowledged while incomplete at {position}"
+                );
             }
         }
     }

@@ -17,6 +17,10 @@ static LARGE_BODY: [u8; 600 << 10] = [0; 600 << 10];
 pub(crate) struct Quarantine {
     pub(crate) table: Table,
     task: Option<(TaskId, Arc<Task>)>,
+    /// The result of the running task, if it has committed already.
+    result: Option<TaskResult>,
+    /// The result of a task whose session has ended.
+    pub(crate) stale_result: Option<(TaskId, TaskResult)>,
 }
 
 impl Quarantine {
@@ -29,6 +33,18 @@ impl Quarantine {
         self.task.is_some()
     }
 
+    pub(crate) fn running(&self) -> Option<&Arc<Task>> {
+        self.task.as_ref().map(|(_, task)| task)
+    }
+
+    /// Commits the running task. Its result reaches the relay later, when a decision may have outdated it.
+    pub(crate) fn commit_task(&mut self, faults: &mut Faults, oracle: &mut Oracle, slot: [Lsn; 2]) {
+        if let Some(task) = self.running().cloned().filter(|_| self.result.is_none()) {
+            faults.count("quarantine: result delayed");
+            self.result = Some(self.perform(&task, faults, oracle, slot));
+        }
+    }
+
     /// Ends the running task. The connection may fail before or after the commit.
     pub(crate) fn finish_task(
         &mut self,
@@ -37,6 +53,9 @@ impl Quarantine {
         slot: [Lsn; 2],
     ) -> Option<(TaskId, Option<TaskResult>)> {
         let (id, task) = self.task.take()?;
+        if let Some(result) = self.result.take() {
+            return Some((id, Some(result)));
+        }
         let end = if faults.enabled { faults.random.u32(..6) } else { 9 };
         if end == 0 {
             faults.count("quarantine: task failed");
@@ -52,11 +71,10 @@ impl Quarantine {
 
     /// Closes the connection. The running task may or may not have committed.
     pub(crate) fn end_session(&mut self, faults: &mut Faults, oracle: &mut Oracle, slot: [Lsn; 2]) {
-        if let Some((_, task)) = self.task.take()
-            && faults.random.bool()
-        {
-            self.perform(&task, faults, oracle, slot);
+        if faults.random.bool() {
+            self.commit_task(faults, oracle, slot);
         }
+        self.stale_result = self.task.take().map(|(id, _)| id).zip(self.result.take());
     }
 
     fn perform(

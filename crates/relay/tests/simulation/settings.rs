@@ -45,6 +45,12 @@ pub(crate) fn seeded(random: &mut fastrand::Rng) -> Settings {
         burst_events: [0, 1, 3, 50][random.usize(..4)],
         attempts: random.u32(1..5),
         in_flight_events: [5, 10, 40][random.usize(..3)],
+        in_flight_bytes: [8 << 10, 1 << 20, 1 << 20][random.usize(..3)],
+        events_per_second: [0, 0, 0, 300][random.usize(..4)],
+        backoff: Backoff {
+            max: Duration::from_secs([2, 2, 5, 30][random.usize(..4)]),
+            ..settings(0).backoff
+        },
         ..settings(random.u64(..))
     }
 }

@@ -4,7 +4,7 @@ pub(crate) mod decisions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use postrider_relay::quarantine::task::{RequestRow, Task, TaskOutput};
+use postrider_relay::quarantine::task::{ReplayProgress, RequestRow, RowCause, Task, TaskOutput};
 use postrider_relay::quarantine::{
     AggregateHash, NewRow, ParkedAggregate, PositionPage, Request, RowToRetry, Scope, StoredMessage,
 };
@@ -32,7 +32,7 @@ pub(crate) struct Row {
     /// The outbox row was unmappable.
     pub(crate) refused: bool,
     key: Option<AggregateHash>,
-    committed_us: i64,
+    pub(crate) committed_us: i64,
     pub(crate) due_us: Option<i64>,
     pub(crate) draft: StoredMessage,
     command: Option<Position>,
@@ -43,6 +43,7 @@ pub(crate) struct Row {
     /// The application has cancelled it before its due time. The relay learns that only by not finding it when it is due.
     pub(crate) is_cancelled: bool,
     pub(crate) replay: Option<i64>,
+    pub(crate) cause: Option<RowCause>,
     /// The row was pruned. It stays in the map for the oracle.
     pub(crate) deleted: bool,
 }
@@ -51,6 +52,8 @@ pub(crate) struct Row {
 pub(crate) struct Table {
     pub(crate) rows: BTreeMap<Position, Row>,
     pub(crate) database: Database,
+    /// Read as many waiting rows as a task asks for, instead of a few.
+    pub(crate) reads_fully: bool,
 }
 
 /// What the tasks use apart from the quarantine's rows.
@@ -60,6 +63,8 @@ pub(crate) struct Database {
     /// The rows of `postrider.command`.
     pub(crate) requests: Vec<RequestRow>,
     pub(crate) decisions: Decisions,
+    /// What the relay has reported about replays.
+    pub(crate) replays: Vec<ReplayProgress>,
 }
 
 impl Row {
@@ -128,15 +133,16 @@ impl Table {
                 let next = next.filter(|_| looked.next().is_some());
                 TaskOutput::Pruned { rows, requests: 0, next }
             }
-            Task::Page { busy, busy_rows, rows, .. } => {
+            Task::Page { busy, busy_rows, rows, bytes } => {
                 let wanted = |at: &Position, row: &Row| {
                     let free = row.order_key().is_none_or(|key| !busy.contains(&key));
                     row.state == State::Released && free && !busy_rows.contains(at)
                 };
                 let all = self.rows.iter().filter(|(at, row)| wanted(at, row));
                 let mut all: Vec<_> = all.map(|(at, row)| released(*at, row)).collect();
-                let more = all.len() > *rows;
-                all.truncate(*rows);
+                let count = fitting(all.iter().take(*rows), *bytes);
+                let more = all.len() > count;
+                all.truncate(count);
                 TaskOutput::Page { rows: all, more }
             }
             Task::Delivered(positions) => {
@@ -160,15 +166,19 @@ impl Table {
         }
     }
 
-    /// Releases the first parked aggregate or independent row that is neither unmappable nor held by an operator.
-    fn auto_retry(&mut self) -> TaskOutput {
+    /// The first parked aggregate or independent row that is neither unmappable nor held by an operator.
+    pub(crate) fn next_automatic_retry(&self) -> Vec<Position> {
         let mut units = BTreeMap::<_, Vec<_>>::new();
         for (at, row) in self.rows.iter().filter(|(_, row)| row.is_undelivered()) {
             units.entry(row.order_key().ok_or(*at)).or_default().push(*at);
         }
         let is_eligible = |row: &Row| row.state == State::Parked && !row.refused && !row.is_held;
         let eligible = units.into_values().filter(|unit| unit.iter().all(|at| is_eligible(&self.rows[at])));
-        let rows = eligible.min().unwrap_or_default();
+        eligible.min().unwrap_or_default()
+    }
+
+    fn auto_retry(&mut self) -> TaskOutput {
+        let rows = self.next_automatic_retry();
         self.move_to(&rows, State::Released, None);
         let released = self.rows.values().filter(|row| row.state == State::Released);
         let aggregates: BTreeSet<_> = released.filter_map(Row::order_key).collect();
@@ -218,6 +228,7 @@ impl Table {
             is_held: false,
             is_cancelled: false,
             replay: None,
+            cause: None,
             deleted: false,
         };
         self.rows.insert(new_row.position, row);
@@ -264,6 +275,17 @@ impl Table {
         };
         keys.into_iter().filter(|key| !busy(key)).collect()
     }
+}
+
+/// How many of the rows a read returns that stops once their bodies take `bytes`. It always returns the first.
+pub(crate) fn fitting<'a>(rows: impl Iterator<Item = &'a RowToRetry>, bytes: usize) -> usize {
+    let mut taken = 0;
+    rows.take_while(|row| {
+        let has_room = taken < bytes.max(1);
+        taken += row.draft.body.as_ref().map_or(0, bytes::Bytes::len);
+        has_room
+    })
+    .count()
 }
 
 fn page(mut positions: impl Iterator<Item = Position>, max: usize) -> PositionPage {

@@ -1,15 +1,16 @@
 //! Extends the model of the quarantine table with the tasks on spilled and scheduled rows.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use postrider_relay::quarantine::task::{
-    DueRow, RequestRow, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult, Unit,
-    WaitingRow,
+    DueRow, RequestRow, RowCause, RowCounts, RowToStore, Survey, SurveyResult, Task, TaskOutput, TaskResult,
+    Unit, WaitingRow,
 };
 use postrider_relay::quarantine::{AggregateHash, FailedRetry, Scope};
 use postrider_relay::{Lsn, Position, Reason};
 
-use crate::table::{State, Table, released};
+use crate::table::{State, Table, fitting, released};
 
 /// The size of every row.
 pub(crate) const ROW_BYTES: u64 = 500;
@@ -22,6 +23,9 @@ impl Table {
     /// Runs a task. `slot` is the slot's current and its persisted position.
     pub(crate) fn perform_task(&mut self, task: &Task, slot: [Lsn; 2]) -> TaskResult {
         let (before, last_decision) = (self.counts(), self.database.decisions.last);
+        if matches!(task, Task::Open { .. }) {
+            self.database.decisions.start_session();
+        }
         let output = match task {
             Task::Store(rows) if !rows[0].is_waiting() => {
                 let (omitted, rows) = self.database.decisions.omit_erased(rows);
@@ -36,9 +40,10 @@ impl Table {
                 }
             }
             Task::Store(rows) => self.store_waiting(&self.database.decisions.omit_erased(rows).1),
-            Task::Read { units, rows, .. } => self.read(units, *rows),
-            Task::ReadDue { after, .. } => self.read_due(*after),
-            Task::Finish { delivered, failed, .. } => {
+            Task::Read { units, rows, bytes } => self.read(units, *rows, *bytes),
+            Task::ReadDue { after, rows, bytes } => self.read_due(*after, *rows, *bytes),
+            Task::Finish { delivered, failed, replays } => {
+                self.database.replays.extend(replays);
                 self.rows.retain(|at, row| !(delivered.contains(at) && is_waiting(row.state)));
                 for (_, row) in self.rows.iter_mut().filter(|(at, _)| delivered.contains(at)) {
                     row.state = State::Delivered;
@@ -89,11 +94,11 @@ impl Table {
     }
 
     fn store_waiting(&mut self, rows: &[RowToStore]) -> TaskOutput {
-        for RowToStore { row, due_us, replay, .. } in rows {
+        for RowToStore { row, due_us, replay, cause, .. } in rows {
             if self.store(row) {
                 let stored = self.rows.get_mut(&row.position).expect("it was just stored");
                 stored.state = if due_us.is_some() { State::Scheduled } else { State::Waiting };
-                (stored.due_us, stored.replay) = (*due_us, *replay);
+                (stored.due_us, stored.replay, stored.cause) = (*due_us, *replay, *cause);
             }
         }
         TaskOutput::Stored { now_us: self.database.now_us }
@@ -102,31 +107,48 @@ impl Table {
     fn waiting_row(&self, at: Position) -> WaitingRow {
         let row = &self.rows[&at];
         let failure = row.refused.then(|| (Reason::NullColumn, "no type".to_owned()));
-        WaitingRow { row: released(at, row), failure, replay: row.replay, is_redirected: false }
+        let is_redirected = row.cause == Some(RowCause::Replay);
+        WaitingRow { row: released(at, row), failure, replay: row.replay, is_redirected }
     }
 
-    /// Reads few units and rows, as if the rows were large.
-    fn read(&self, units: &[(Unit, Position)], rows: usize) -> TaskOutput {
-        let units = &units[..units.len().min(4)];
+    /// Limits a read to `few` units or rows, as if the rows were large.
+    fn limited(&self, wanted: usize, few: usize) -> usize {
+        if self.reads_fully { wanted } else { wanted.min(few) }
+    }
+
+    fn read(&self, units: &[(Unit, Position)], rows: usize, bytes: usize) -> TaskOutput {
+        let units = &units[..self.limited(units.len(), 4)];
         let of_unit = |(unit, from): &(Unit, Position)| {
             let found = self.rows.range(from..).filter(|(at, row)| match unit {
                 Unit::Aggregate(key) => row.state == State::Waiting && row.order_key() == Some(*key),
                 Unit::Row(position) => row.state == State::Scheduled && *at == position,
             });
-            found.take(rows.min(3)).map(|(at, _)| self.waiting_row(*at)).collect::<Vec<_>>()
+            found.take(self.limited(rows, 3)).map(|(at, _)| self.waiting_row(*at)).collect::<Vec<_>>()
         };
-        TaskOutput::Read { rows: units.iter().flat_map(of_unit).collect(), units: units.len() }
+        let mut found: Vec<WaitingRow> = Vec::new();
+        for (index, unit) in units.iter().enumerate() {
+            found.extend(of_unit(unit));
+            let count = fitting(found.iter().map(|found| &found.row), bytes);
+            if count < found.len() {
+                // The size limit has excluded the unit's last rows, or the whole unit.
+                let is_read = found.len() - count < of_unit(unit).len();
+                found.truncate(count);
+                return TaskOutput::Read { rows: found, units: index + usize::from(is_read) };
+            }
+        }
+        TaskOutput::Read { rows: found, units: units.len() }
     }
 
-    fn read_due(&mut self, after: Option<DueRow>) -> TaskOutput {
+    fn read_due(&mut self, after: Option<DueRow>, rows: usize, bytes: usize) -> TaskOutput {
         let scheduled = self.rows.iter().filter(|(_, row)| row.state == State::Scheduled);
         let scheduled = scheduled.filter_map(|(at, row)| Some(DueRow { due_us: row.due_us?, position: *at }));
         let mut later: Vec<_> = scheduled.filter(|row| Some(*row) > after).collect();
         later.sort();
         let now_us = self.database.now_us;
-        let (due, rest) = later.split_at(later.iter().take(3).filter(|row| row.due_us <= now_us).count());
-        let wait =
-            |row: &DueRow| std::time::Duration::from_micros((row.due_us - now_us).max(0).cast_unsigned());
+        let due = later.iter().take(self.limited(rows, 3)).filter(|row| row.due_us <= now_us);
+        let due: Vec<_> = due.map(|row| released(row.position, &self.rows[&row.position])).collect();
+        let (due, rest) = later.split_at(fitting(due.iter(), bytes));
+        let wait = |row: &DueRow| Duration::from_micros((row.due_us - now_us).max(0).cast_unsigned());
         let mut rows = Vec::new();
         for DueRow { position, .. } in due {
             match self.rows.get_mut(position).filter(|row| row.is_cancelled) {
@@ -142,14 +164,29 @@ impl Table {
         if is_waiting(head.state) {
             (head.state, head.scope) = (State::Parked, scope);
         }
-        let key = head.order_key();
+        let key = head.order_key().filter(|_| scope == Scope::Key);
         for row in self.rows.values_mut().filter(|row| row.state == State::Waiting && row.order_key() == key)
         {
             row.state = State::Parked;
         }
     }
 
-    fn survey(&self, survey: &Survey) -> SurveyResult {
+    /// The position and the commit time of the first spilled row.
+    pub(crate) fn oldest_spilled(&self, from: Position) -> Option<(Position, i64)> {
+        let oldest = self.rows.range(from..).find(|(_, row)| row.state == State::Waiting);
+        oldest.map(|(at, row)| (*at, row.committed_us))
+    }
+
+    fn survey(&mut self, survey: &Survey) -> SurveyResult {
+        if survey.cancellations_after.is_some() {
+            let cancelled =
+                self.rows.values_mut().filter(|row| row.is_cancelled && row.state == State::Scheduled);
+            cancelled.for_each(|row| row.state = State::Discarded);
+        }
+        let oldest_from = survey.oldest_from.or(survey.aggregates.then(Position::default));
+        let scheduled = self.rows.values().filter(|row| row.state == State::Scheduled);
+        let late_us =
+            scheduled.filter_map(|row| u64::try_from(self.database.now_us - row.due_us?).ok()).max();
         let mut aggregates = BTreeMap::new();
         for (at, row) in self.rows.iter().filter(|(_, row)| survey.aggregates && row.state == State::Waiting)
         {
@@ -167,6 +204,8 @@ impl Table {
             aggregates: aggregates.into_values().collect(),
             counts: survey.counts.then(|| self.counts()),
             requests: self.database.requests.iter().filter(is_wanted).chain(decisions).cloned().collect(),
+            oldest: oldest_from.and_then(|from| self.oldest_spilled(from)),
+            lateness: Duration::from_micros(late_us.unwrap_or(0)),
             ..SurveyResult::default()
         }
     }

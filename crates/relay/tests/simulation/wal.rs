@@ -1,7 +1,10 @@
 //! A simulated PostgreSQL: a WAL of transactions, a slot and a walsender.
 
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_relay::{Frame, Lsn, Position};
+use postrider_relay::internal::KeyColumns;
+use postrider_relay::{Frame, Lsn, Position, RelationName};
 
 /// One event: the `seq`th of its aggregate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -16,6 +19,7 @@ pub(crate) struct Event {
 pub(crate) struct Transaction {
     pub(crate) commit_lsn: Lsn,
     pub(crate) end_lsn: Lsn,
+    pub(crate) committed_us: i64,
     /// `None` is a row of another kind: an UPDATE, or an INSERT into another table.
     pub(crate) rows: Vec<Option<Event>>,
     /// An operator's request that follows the rows.
@@ -71,6 +75,14 @@ pub(crate) struct Wal {
     /// The position that survives a server crash.
     pub(crate) persisted: Lsn,
     pub(crate) covered: bool,
+    /// The server has skipped an operator's request.
+    pub(crate) has_skipped_requests: bool,
+    /// The commit time of new transactions.
+    pub(crate) now_us: i64,
+    /// The number of bytes that are added to each payload.
+    pub(crate) padding: usize,
+    /// Columns that have the same value in every row.
+    pub(crate) values: Vec<(&'static str, String)>,
 }
 
 impl Wal {
@@ -94,6 +106,7 @@ impl Wal {
         self.transactions.push(Transaction {
             commit_lsn,
             end_lsn: Lsn(self.end),
+            committed_us: self.now_us,
             rows,
             command,
             skipped: !self.covered,
@@ -106,7 +119,7 @@ impl Wal {
         for transaction in self.transactions.iter_mut().filter(|transaction| transaction.skipped) {
             assert!(transaction.commit_lsn >= self.reported, "a skipped event was acknowledged");
             skipped.extend(std::mem::take(&mut transaction.rows).into_iter().flatten());
-            transaction.command = None;
+            self.has_skipped_requests |= transaction.command.take().is_some();
             transaction.skipped = false;
         }
         self.covered = true;
@@ -154,6 +167,14 @@ impl Walsender {
         self.step > 0
     }
 
+    /// The event that the next frame carries, if any.
+    pub(crate) fn next_event(&self, wal: &Wal) -> Option<(Position, Event)> {
+        let transaction = wal.transactions.get(self.transaction).filter(|_| self.described)?;
+        let index = self.step.checked_sub(1)?;
+        let position = Position { commit_lsn: transaction.commit_lsn, index: index.try_into().unwrap() };
+        Some((position, (*transaction.rows.get(index)?)?))
+    }
+
     /// How far everything has been sent.
     pub(crate) fn sent(&self, wal: &Wal) -> Lsn {
         wal.transactions.get(self.transaction).map_or(Lsn(wal.end), |next| Lsn(next.commit_lsn.0 - 1))
@@ -172,7 +193,8 @@ impl Walsender {
         let step = self.step;
         self.step += 1;
         if step == 0 {
-            return Some(Frame::Begin { commit_lsn: transaction.commit_lsn, committed_us: 0 });
+            let Transaction { commit_lsn, committed_us, .. } = *transaction;
+            return Some(Frame::Begin { commit_lsn, committed_us });
         }
         if let Some(command) = transaction.command.as_ref().filter(|_| step > transaction.rows.len()) {
             if !self.commands {
@@ -196,17 +218,17 @@ impl Walsender {
             return Some(Frame::Change(relation(TABLE, "outbox", &COLUMNS)));
         }
         Some(Frame::Change(match transaction.rows[step - 1] {
-            Some(event) => insert(event),
+            Some(event) => insert(event, wal),
             None => Bytes::from_static(b"U\0\0\0\x07N\0\0"),
         }))
     }
 }
 
-const TABLE: u32 = 7;
+pub(crate) const TABLE: u32 = 7;
 const COMMANDS: u32 = 8;
 const COMMAND_COLUMNS: [(&str, u32); 4] =
     [("id", 20), ("verb", 25), ("argument", 3802), ("requested_by", 25)];
-const COLUMNS: [(&str, u32); 8] = [
+const COLUMNS: [(&str, u32); 10] = [
     ("id", 2950),
     ("aggregate_type", 25),
     ("aggregate_id", 25),
@@ -215,7 +237,22 @@ const COLUMNS: [(&str, u32); 8] = [
     ("aggregate_seq", 20),
     ("exchange", 25),
     ("due_at", 25),
+    ("headers", 3802),
+    ("insert_order", 20),
 ];
+
+/// Makes the relay identify the outbox's rows by their ids.
+pub(crate) fn key_columns() -> KeyColumns {
+    KeyColumns {
+        relation: RelationName::new("postrider", "outbox"),
+        table: "postrider.outbox".to_owned(),
+        oid: TABLE,
+        key: vec!["id".to_owned()],
+        id: None,
+        content: Vec::new(),
+        origins: BTreeMap::new(),
+    }
+}
 
 /// A relation message of pgoutput (PostgreSQL manual, "Logical Replication Message Formats").
 fn relation(id: u32, table: &str, columns: &[(&str, u32)]) -> Bytes {
@@ -236,19 +273,24 @@ fn relation(id: u32, table: &str, columns: &[(&str, u32)]) -> Bytes {
     frame.freeze()
 }
 
-fn insert(event: Event) -> Bytes {
+fn insert(event: Event, wal: &Wal) -> Bytes {
     let Event { aggregate, seq, poison } = event;
     let id = format!("{aggregate}:{seq}");
-    let columns = [
+    let mut columns = [
         Some(id.clone()),
         Some("order".to_owned()),
         Some(aggregate.to_string()),
         (!poison).then(|| format!("placed{}", route(event))),
-        Some(format!("{{\"seq\":{seq}}}")),
+        Some(format!("{{\"seq\":{seq}}}") + &" ".repeat(wal.padding)),
         due_us(event).is_none().then(|| seq.to_string()),
         (aggregate >= ELSEWHERE).then(|| "elsewhere".to_owned()),
         due_us(event).and_then(postrider_relay::rfc3339_us),
+        None,
+        None,
     ];
+    for (name, value) in &wal.values {
+        columns[COLUMNS.iter().position(|(column, _)| column == name).unwrap()] = Some(value.clone());
+    }
     row(TABLE, &columns)
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use postrider_relay::{Counters, Outcome, OutcomeKind, Reason};
+use postrider_relay::{AggregateKey, Counters, Outcome, OutcomeKind, Reason};
+
+use crate::wal::event;
 
 /// The outcomes reported since the relay last started.
 #[derive(Debug, Default)]
@@ -15,6 +17,11 @@ pub(crate) struct Watcher {
 impl Watcher {
     pub(crate) fn record(&mut self, outcomes: &[Outcome]) {
         for outcome in outcomes {
+            // A stored row that is unmappable may have neither.
+            if let (Some(id), Some(_)) = (&outcome.message_id, &outcome.event_type) {
+                let aggregate = AggregateKey::new("order", &event(id).aggregate.to_string());
+                assert_eq!(outcome.aggregate, Some(aggregate), "{outcome:?}");
+            }
             *self.reported.entry(outcome.fate.words()).or_default() += 1;
         }
     }

@@ -1,4 +1,11 @@
 //! One simulation run: a relay and its simulated peers, advanced by random steps on a virtual clock.
+//!
+//! The oracle checks the delivery guarantees. The modules here check the relay's other promises.
+
+mod calm;
+mod ending;
+mod figures;
+mod timing;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,17 +14,20 @@ use postrider_relay::{
     CheckId, CheckOutcome, Frame, Lsn, Notice, Now, Options, Output, QuarantineScope, Relay, Settings, Window,
 };
 
+use crate::ENDLESS;
 use crate::broker::{Broker, Outcome};
 use crate::faults::Faults;
 use crate::operator::Operator;
 use crate::oracle::Oracle;
 use crate::quarantine::Quarantine;
 use crate::settings::{EXTRA_LANES, seeded};
-use crate::table::Row;
 use crate::waiting::ROW_BYTES;
-use crate::wal::{Wal, Walsender};
+use crate::wal::{Wal, Walsender, key_columns};
 use crate::watcher::Watcher;
 use crate::workload::Workload;
+use ending::Ending;
+use figures::Session;
+use timing::TaskLog;
 
 pub(crate) struct World {
     faults: Faults,
@@ -35,6 +45,14 @@ pub(crate) struct World {
     operator: Operator,
     oracle: Oracle,
     watcher: Watcher,
+    session: Session,
+    tasks: TaskLog,
+    last_task: Option<u64>,
+    /// The clean end that the main loop is waiting for.
+    ending: Option<Ending>,
+    marks_rows: bool,
+    /// Otherwise every transaction seems to be old, as it does to a relay that is far behind.
+    has_current_commit_times: bool,
 }
 
 impl World {
@@ -47,13 +65,16 @@ impl World {
         options.auto_retry = random.bool();
         // It applies only with `Unrouted::Accept`.
         options.drop_unrouted = seed.is_multiple_of(2);
+        // It changes nothing while `events_per_key` is 1.
+        options.pipelining = true;
+        let (marks_rows, has_current_commit_times) = (random.u32(..4) == 0, random.bool());
         // Under `halt`, an unmappable row would stop the relay forever.
         let workload = Workload::new(&mut random, settings.scope != QuarantineScope::Halt);
         let operator = Operator::new(random.u32(..4) == 0);
         Self {
             faults: Faults::new(random),
             now: Duration::ZERO,
-            relay: watched(settings.clone(), &options),
+            relay: Self::new_relay(&settings, &options, marks_rows),
             options,
             workload,
             wal: Wal::new(),
@@ -64,6 +85,12 @@ impl World {
             operator,
             oracle: Oracle::new(seed, settings.clone()),
             watcher: Watcher::default(),
+            session: Session::default(),
+            tasks: TaskLog::default(),
+            last_task: None,
+            ending: None,
+            marks_rows,
+            has_current_commit_times,
             settings,
         }
     }
@@ -74,6 +101,8 @@ impl World {
         for _ in 0..self.faults.random.usize(50..600) {
             self.step();
             self.run_outputs();
+            self.check_figures();
+            self.end_if_ready();
         }
         self.run_without_faults();
         self.prune();
@@ -88,8 +117,9 @@ impl World {
     }
 
     fn step(&mut self) {
-        self.now += Duration::from_micros(self.faults.random.u64(..2000));
-        match self.faults.random.u32(..1036) {
+        let pause = Duration::from_micros(self.faults.random.u64(..2000));
+        self.sleep(pause);
+        match self.faults.random.u32(..1090) {
             0..250 if self.workload.is_quiet && self.faults.random.u32(..8) > 0 => {}
             0..250 => self.write(),
             250..600 => self.stream(),
@@ -115,7 +145,13 @@ impl World {
             988..990 => self.broker.choose_killer(&mut self.faults),
             990..1011 => self.operator.ask(&mut self.faults, &mut self.quarantine.table, &mut self.wal),
             1011..1020 => {
-                self.operator.intervene(&mut self.faults, &mut self.quarantine.table, &mut self.wal);
+                let in_flight: Vec<_> = self.broker.awaited().map(|(_, position)| position).collect();
+                self.operator.intervene(
+                    &mut self.faults,
+                    &mut self.quarantine.table,
+                    &mut self.wal,
+                    &in_flight,
+                );
             }
             // The oracle does not track the requests that the publication skips.
             1020..1026 if !self.wal.covered => {}
@@ -135,12 +171,19 @@ impl World {
                     &mut self.wal,
                 );
             }
-            _ => self.now += Duration::from_millis(self.faults.random.u64(..40_000)),
+            1032..1040 => self.start_ending(),
+            1040..1046 => self.await_decisions(),
+            1046..1076 => self.commit_task(),
+            1076..1086 => self.deliver_stale_result(),
+            _ => {
+                let pause = Duration::from_millis(self.faults.random.u64(..40_000));
+                self.sleep(pause);
+            }
         }
         // The relay spills only after it has watched a full buffer for a while, and then runs many tasks.
         if self.options.spill_bytes > 0 && self.faults.random.bool() {
-            self.now += Duration::from_millis(self.faults.random.u64(..100));
-            self.run_outputs();
+            let pause = Duration::from_millis(self.faults.random.u64(..100));
+            self.sleep(pause);
             self.finish_task();
         }
     }
@@ -151,37 +194,49 @@ impl World {
 
     /// Executes the relay's outputs.
     fn run_outputs(&mut self) {
-        while let Some(output) = self.relay.next_output(self.now()) {
-            match output {
-                // The quarantine connection exists only during a session.
-                Output::Task(..) if self.walsender.is_none() => {}
-                Output::Task(id, task) => self.quarantine.take(id, task),
-                Output::Publish { window, .. } => self.publish(window),
-                Output::Check(id) => self.check = Some((id, self.wal.covered)),
-                Output::Report(watermark) => self.report(watermark.lsn()),
-                Output::LeavePostgres => self.end_session(),
-                Output::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
-                Output::Notice(Notice::Quarantined { position, .. }) => {
-                    self.faults.count("poison quarantined");
-                    self.oracle.quarantined(position, &self.wal);
-                }
-                Output::Notice(Notice::PutBack { reason, .. }) => {
-                    self.faults.count("quarantine: row put back");
-                    *self.watcher.put_back.entry(reason).or_default() += 1;
-                }
-                Output::Outcomes(outcomes) => self.watcher.record(&outcomes),
-                _ => {}
+        for _ in 0..ENDLESS {
+            let Some(output) = self.relay.next_output(self.now()) else { return };
+            self.execute(output);
+        }
+        panic!("the relay never runs out of outputs");
+    }
+
+    fn execute(&mut self, output: Output) {
+        match output {
+            // The quarantine connection exists only during a session.
+            Output::Task(..) if self.walsender.is_none() => {}
+            Output::Task(id, task) => {
+                assert!(self.last_task.replace(id.0) < Some(id.0), "{id:?} is used again");
+                self.check_task(&task);
+                self.quarantine.take(id, task);
             }
+            Output::Publish { window, .. } => self.publish(window),
+            Output::Check(id) => self.check = Some((id, self.wal.covered)),
+            Output::Report(watermark) => self.report(watermark.lsn()),
+            Output::LeavePostgres => self.end_session(),
+            Output::Notice(Notice::Held { .. }) => self.faults.count("poison held"),
+            Output::Notice(Notice::Quarantined { position, .. }) => {
+                self.faults.count("poison quarantined");
+                self.oracle.quarantined(position, &self.wal);
+            }
+            Output::Notice(Notice::PutBack { reason, .. }) => {
+                self.faults.count("quarantine: row put back");
+                *self.watcher.put_back.entry(reason).or_default() += 1;
+            }
+            Output::Outcomes(outcomes) => self.watcher.record(&outcomes),
+            _ => {}
         }
     }
 
     fn publish(&mut self, window: Window) {
         self.oracle.published(&window, &self.quarantine.table);
+        self.check_window_during_drain(&window);
         self.broker.take(window);
     }
 
     fn report(&mut self, position: Lsn) {
         self.oracle.reported(position, &self.wal, &self.quarantine.table);
+        self.session.reported = Some(position);
         self.wal.reported = self.wal.reported.max(position);
     }
 
@@ -196,6 +251,10 @@ impl World {
             self.oracle.new_session();
             self.quarantine.table.database.decisions.start_session();
             self.relay.on_session_start(self.now());
+            (self.session, self.tasks) = (Session::default(), TaskLog::default());
+        }
+        if self.ending == Some(Ending::CutOff) {
+            return;
         }
         for _ in 0..self.faults.random.usize(1..40) {
             if !self.relay.accepting() {
@@ -207,9 +266,15 @@ impl World {
                 }
                 return;
             }
-            let Some(frame) = self.walsender.as_mut().and_then(|walsender| walsender.next(&self.wal)) else {
-                return;
-            };
+            let Some(walsender) = &mut self.walsender else { return };
+            let event = walsender.next_event(&self.wal);
+            let Some(frame) = walsender.next(&self.wal) else { return };
+            let starts_transaction = matches!(frame, Frame::Begin { .. });
+            assert!(
+                !starts_transaction || self.ending != Some(Ending::Drain),
+                "a drain reads a new transaction"
+            );
+            self.session.on_frame(self.now, &frame, event);
             self.relay.on_frame(self.now(), frame).expect("the stream is in order");
             let events = self.relay.snapshot(self.now()).in_flight_events;
             assert!(events <= self.settings.in_flight_events, "{events} in flight are over the limit");
@@ -217,7 +282,9 @@ impl World {
     }
 
     fn keepalive(&mut self) {
-        let Some(walsender) = &self.walsender else { return };
+        let Some(walsender) = self.walsender.as_ref().filter(|_| self.ending != Some(Ending::CutOff)) else {
+            return;
+        };
         let (wal_end, fault) = if walsender.inside() {
             // The worst case: the keepalive names the end of a half-sent transaction.
             (walsender.sending(&self.wal), Some("keepalive inside a transaction"))
@@ -259,6 +326,7 @@ impl World {
                     if after.dead_answers > before.dead_answers {
                         self.faults.count("result from an earlier session");
                     } else {
+                        self.check_confirms(&confirmed);
                         self.oracle.confirmed(answer.window, confirmed);
                     }
                 }
@@ -266,12 +334,29 @@ impl World {
         }
     }
 
+    fn commit_task(&mut self) {
+        let slot = self.slot();
+        self.quarantine.commit_task(&mut self.faults, &mut self.oracle, slot);
+        self.oracle.awaited(self.broker.awaited(), &self.quarantine.table);
+    }
+
+    fn deliver_stale_result(&mut self) {
+        if self.walsender.is_some()
+            && let Some((id, result)) = self.quarantine.stale_result.take()
+        {
+            self.faults.count("quarantine: result from an earlier session");
+            let result = self.faults.random.bool().then_some(result);
+            self.relay.on_task_result(self.now(), id, result);
+        }
+    }
+
     fn finish_task(&mut self) {
-        self.quarantine.table.database.now_us = self.now().unix_us;
+        let Some(task) = self.quarantine.running().cloned() else { return };
         let slot = self.slot();
         let end = self.quarantine.finish_task(&mut self.faults, &mut self.oracle, slot);
         self.oracle.awaited(self.broker.awaited(), &self.quarantine.table);
         if let Some((id, result)) = end {
+            self.tasks.on_result(self.now, &task, result.is_some());
             self.relay.on_task_result(self.now(), id, result);
         }
     }
@@ -352,6 +437,7 @@ impl World {
     fn end_session(&mut self) {
         self.walsender = None;
         self.check = None;
+        self.ending = self.ending.filter(|ending| *ending == Ending::Drain);
         let slot = self.slot();
         self.quarantine.end_session(&mut self.faults, &mut self.oracle, slot);
     }
@@ -365,65 +451,21 @@ impl World {
         self.faults.count("crash of the relay");
         self.end_session();
         self.settings.seed = self.faults.random.u64(..);
-        self.relay = watched(self.settings.clone(), &self.options);
+        self.relay = Self::new_relay(&self.settings, &self.options, self.marks_rows);
+        (self.ending, self.last_task, self.quarantine.stale_result) = (None, None, None);
         self.watcher = Watcher::default();
         self.broker.lose_relay();
         self.quarantine.table.database.decisions.start_session();
         self.oracle.new_session();
     }
 
-    /// Stops all faults, and runs until every event is delivered or discarded.
-    fn run_without_faults(&mut self) {
-        self.faults.enabled = false;
-        self.broker.repair();
-        if !self.wal.covered {
-            self.fix_publication();
+    /// A relay that reports per-event outcomes and, in some runs, the rows that it has sent.
+    fn new_relay(settings: &Settings, options: &Options, marks_rows: bool) -> Relay {
+        let mut relay = Relay::with_options(settings.clone(), options);
+        relay.report_outcomes(true);
+        if marks_rows {
+            relay.set_key_columns(vec![key_columns()]);
         }
-        // A restart would hide a session that is stuck.
-        if self.faults.random.bool() {
-            self.crash();
-        }
-        for round in 0..3000 {
-            self.now += Duration::from_millis(100);
-            let recovered = self.broker.recover();
-            self.on_broker_outcomes([recovered]);
-            self.stream();
-            self.run_outputs();
-            while self.broker.has_windows() {
-                self.step_broker();
-                self.run_outputs();
-            }
-            self.keepalive();
-            self.run_outputs();
-            self.finish_check();
-            self.run_outputs();
-            while self.quarantine.is_busy() {
-                self.finish_task();
-                self.run_outputs();
-            }
-            let undelivered = !self.quarantine.table.rows.values().all(Row::is_finished);
-            let is_awaited = !self.quarantine.table.database.decisions.awaited.is_empty();
-            if !undelivered && !is_awaited && self.wal.reported.0 == self.wal.end {
-                assert_eq!(
-                    self.relay.snapshot(self.now()).quarantine_events,
-                    0,
-                    "the relay has miscounted its rows"
-                );
-                return;
-            }
-            if round % 30 == 29 {
-                self.operator.clear(&mut self.faults, &mut self.quarantine.table, &mut self.wal);
-                // A hold ends only with a successful delivery.
-                self.write();
-            }
-        }
-        panic!("the relay does not finish: {:?}", self.quarantine.table);
+        relay
     }
-}
-
-/// A relay that reports per-event outcomes.
-fn watched(settings: Settings, options: &Options) -> Relay {
-    let mut relay = Relay::with_options(settings, options);
-    relay.report_outcomes(true);
-    relay
 }

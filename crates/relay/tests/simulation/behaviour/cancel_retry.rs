@@ -2,7 +2,7 @@
 
 use postrider_relay::{Broker, Notice, Position, Unrouted, Verdict, Window, WindowEnd};
 
-use super::env::{READY, RETURNED, TestEnv, events};
+use super::env::{READY, RETURNED, TestEnv, events, nack};
 use crate::table::State;
 use crate::wal::Event;
 
@@ -40,10 +40,6 @@ fn states(env: &TestEnv) -> String {
 /// The aggregate and sequence number of each published event.
 fn published(windows: &[Window]) -> Vec<(u32, u32)> {
     windows.iter().flat_map(events).collect()
-}
-
-fn nack(_: Event) -> Verdict {
-    Verdict::Nacked
 }
 
 #[test]

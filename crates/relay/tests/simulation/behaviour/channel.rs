@@ -178,3 +178,16 @@ fn a_lane_is_free_again_when_its_window_stalls() {
     env.windows();
     assert_eq!(env.reported, env.wal.transactions.last().map(|last| last.end_lsn));
 }
+
+#[test]
+fn an_exchange_stays_verified_when_another_one_is_probed() {
+    let mut env = TestEnv::new(|_| {});
+    for (seq, exchange, together) in [(1, "first", 1), (2, "second", 1), (3, "first", 2)] {
+        env.wal.values = vec![("exchange", exchange.to_owned())];
+        (1..=2).for_each(|aggregate| env.commit(aggregate, seq));
+        let window = env.windows().remove(0);
+        assert_eq!(window.messages.len(), together, "{exchange}");
+        env.answer(&window, |_| Verdict::Confirmed, WindowEnd::Complete);
+        env.answer_all(|_| Verdict::Confirmed);
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::{Broker, Verdict, WindowEnd};
+use postrider_relay::{Broker, QuarantineScope, Verdict, WindowEnd};
 
 use super::env::TestEnv;
 use crate::wal::Event;
@@ -88,4 +88,33 @@ fn a_drain_waits_for_the_confirms_of_a_stalled_window() {
             (waiting, waiting, waiting == 0)
         );
     }
+}
+
+#[test]
+fn a_drain_waits_for_the_rate_limit_unless_the_relay_has_halted() {
+    for halts in [false, true] {
+        let mut env = TestEnv::new(|settings| {
+            (settings.events_per_second, settings.scope) = (1, QuarantineScope::Halt);
+        });
+        env.commit(1, 1);
+        env.answer_all(|_| Verdict::Confirmed);
+        if halts {
+            env.commit_unmappable(2, 1);
+        }
+        env.commit(3, 1);
+        env.relay.drain();
+        env.windows();
+        assert_eq!(env.relay.drained(), halts);
+    }
+}
+
+#[test]
+fn a_drain_sends_the_events_of_a_closed_channel_again() {
+    let mut env = TestEnv::new(|_| {});
+    (1..=2).for_each(|aggregate| env.commit(aggregate, 1));
+    let window = env.windows().remove(0);
+    env.relay.drain();
+    env.answer(&window, |_| Verdict::Unanswered, WindowEnd::ChannelClosed { code: 406, text: String::new() });
+    assert!(!env.relay.drained());
+    assert_eq!(env.answer_all(|_| Verdict::Confirmed).len(), 2);
 }

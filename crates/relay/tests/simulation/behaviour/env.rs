@@ -1,15 +1,20 @@
 //! A relay with a simulated WAL and quarantine table. The test plays the broker.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use postrider_relay::quarantine::AggregateHash;
+use postrider_relay::quarantine::task::{Task, TaskId};
 use postrider_relay::{
-    Broker, BrokerLimits, CheckOutcome, Lsn, Notice, Now, Options, Output, Position, PublishResult, Relay,
-    Settings, Verdict, Window, WindowEnd, WindowId,
+    Broker, BrokerLimits, CheckOutcome, Frame, Lsn, Notice, Now, Options, Output, Position, PublishResult,
+    Relay, Settings, Snapshot, Verdict, Window, WindowEnd, WindowId,
 };
 
+use crate::ENDLESS;
 use crate::settings::settings;
-use crate::table::Table;
+use crate::table::decisions::Action;
+use crate::table::{State, Table};
 use crate::wal::{Command, Event, Wal, Walsender, event, route};
 
 pub(super) struct TestEnv {
@@ -24,6 +29,15 @@ pub(super) struct TestEnv {
     pub(super) predecessors: BTreeMap<WindowId, WindowId>,
     /// The position to which a server crash would reset the slot.
     pub(super) persisted: Lsn,
+    /// The relay's wall clock.
+    pub(super) unix_us: i64,
+    /// The tasks that the relay has started, and when.
+    pub(super) tasks: Vec<(Duration, Arc<Task>)>,
+    /// How long each task takes.
+    pub(super) task_time: Duration,
+    /// Leave each task running until [`Self::finish_task`] is called.
+    pub(super) holds_tasks: bool,
+    pub(super) running: Option<(TaskId, Arc<Task>)>,
 }
 
 impl TestEnv {
@@ -63,6 +77,11 @@ impl TestEnv {
             table,
             predecessors,
             persisted,
+            unix_us: 0,
+            tasks: Vec::new(),
+            task_time: Duration::ZERO,
+            holds_tasks: false,
+            running: None,
         };
         env.windows();
         env
@@ -77,8 +96,25 @@ impl TestEnv {
         self.windows();
     }
 
+    /// Starts a new session of the same relay, in which the slot is at `position`.
+    pub(super) fn start_session_at(&mut self, position: Lsn) {
+        self.relay.on_session_start(self.now());
+        self.wal.reported = position;
+        self.walsender = Walsender::start(&self.wal);
+        self.windows();
+    }
+
     pub(super) fn now(&self) -> Now {
-        Now { mono: self.now, unix_us: 0 }
+        Now { mono: self.now, unix_us: self.unix_us }
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        self.relay.snapshot(self.now())
+    }
+
+    /// The number of rows in a state.
+    pub(super) fn rows(&self, state: State) -> usize {
+        self.table.rows.values().filter(|row| row.state == state).count()
     }
 
     /// Commits one event of an aggregate in a transaction of its own, and streams it.
@@ -90,6 +126,40 @@ impl TestEnv {
     /// Commits an event without streaming it.
     pub(super) fn commit_unread(&mut self, aggregate: u32, seq: u32) {
         self.wal.commit(vec![Some(Event { aggregate, seq, poison: false })]);
+    }
+
+    /// Commits events, given as aggregate and number, in one transaction without streaming it.
+    pub(super) fn commit_all(&mut self, events: impl IntoIterator<Item = (u32, u32)>) {
+        let row = |(aggregate, seq)| Some(Event { aggregate, seq, poison: false });
+        self.wal.commit(events.into_iter().map(row).collect());
+    }
+
+    /// Commits and streams a row that cannot be mapped.
+    pub(super) fn commit_unmappable(&mut self, aggregate: u32, seq: u32) {
+        self.wal.commit(vec![Some(Event { aggregate, seq, poison: true })]);
+        self.stream();
+    }
+
+    /// Streams events as a backfill does.
+    pub(super) fn backfill(&mut self, events: impl IntoIterator<Item = (u32, u32)>) {
+        self.commit_all(events);
+        for frame in [self.walsender.next(&self.wal).unwrap(), Frame::Skip(0)] {
+            self.relay.on_frame(self.now(), frame).unwrap();
+        }
+        self.stream();
+    }
+
+    /// Commits an operator's decision without streaming it.
+    pub(super) fn decide(&mut self, action: Action, keys: &[AggregateHash], positions: &[Position]) {
+        let id = u32::try_from(self.table.database.decisions.last + 1).unwrap();
+        self.table.decide(id, action, keys, positions, &mut self.wal);
+    }
+
+    /// Commits a decision about all quarantined rows.
+    pub(super) fn decide_all(&mut self, action: Action) {
+        let rows = self.table.rows.iter().filter(|(_, row)| row.is_undelivered());
+        let positions: Vec<_> = rows.map(|(at, _)| *at).collect();
+        self.decide(action, &[], &positions);
     }
 
     /// Commits and streams an operator's request.
@@ -107,11 +177,16 @@ impl TestEnv {
     /// Executes all outputs except publishing, and returns the windows to publish.
     pub(super) fn windows(&mut self) -> Vec<Window> {
         let mut windows = Vec::new();
-        while let Some(output) = self.relay.next_output(self.now()) {
+        for count in 0.. {
+            assert!(count < ENDLESS, "the relay never runs out of outputs");
+            let Some(output) = self.relay.next_output(self.now()) else { break };
             match output {
                 Output::Task(id, task) => {
-                    let result = self.table.perform_task(&task, [Lsn(0), self.persisted]);
-                    self.relay.on_task_result(self.now(), id, Some(result));
+                    self.tasks.push((self.now, Arc::clone(&task)));
+                    self.running = Some((id, task));
+                    if !self.holds_tasks {
+                        self.finish_task();
+                    }
                 }
                 Output::Publish { window, predecessor } => {
                     self.predecessors.extend(predecessor.map(|predecessor| (window.id, predecessor)));
@@ -125,6 +200,65 @@ impl TestEnv {
             }
         }
         windows
+    }
+
+    /// Completes the running task, if there is one.
+    pub(super) fn finish_task(&mut self) {
+        let Some((id, task)) = self.running.take() else { return };
+        let result = self.table.perform_task(&task, [Lsn(0), self.persisted]);
+        self.now += self.task_time;
+        self.relay.on_task_result(self.now(), id, Some(result));
+    }
+
+    /// Completes one task after another while `condition` is true.
+    pub(super) fn finish_tasks_while(&mut self, condition: impl Fn(&Self) -> bool) {
+        self.windows();
+        while self.running.is_some() && condition(self) {
+            self.finish_task();
+            self.windows();
+        }
+    }
+
+    /// Runs like the main loop with a broker that answers at once, while the database's clock advances too. Returns the
+    /// published events with their times.
+    pub(super) fn run_for(
+        &mut self,
+        time: Duration,
+        verdict: impl Fn(Event) -> Verdict,
+    ) -> Vec<(Duration, Event)> {
+        let (until, mut sent) = (self.now + time, Vec::new());
+        while self.now < until {
+            loop {
+                let has_read = self.read_while_accepting();
+                let events = self.answer_all(&verdict);
+                sent.extend(events.iter().map(|event| (self.now, *event)));
+                if !has_read && events.is_empty() && !self.read_while_accepting() {
+                    break;
+                }
+            }
+            let next = self.relay.deadline().unwrap_or(until).min(until).min(self.now + HEALTH_UPDATE);
+            assert!(
+                next >= self.now || self.now > until,
+                "the deadline has passed, so the main loop would spin"
+            );
+            assert!(self.now < 3600 * SECOND, "the test waits without end");
+            let pause = next.saturating_sub(self.now).max(Duration::from_micros(1));
+            self.now += pause;
+            self.table.database.now_us += i64::try_from(pause.as_micros()).unwrap();
+        }
+        sent
+    }
+
+    /// Returns whether there was a frame.
+    fn read_while_accepting(&mut self) -> bool {
+        let mut has_read = false;
+        while self.relay.accepting()
+            && let Some(frame) = self.walsender.next(&self.wal)
+        {
+            self.relay.on_frame(self.now(), frame).unwrap();
+            has_read = true;
+        }
+        has_read
     }
 
     pub(super) fn answer(&mut self, window: &Window, verdict: impl Fn(Event) -> Verdict, end: WindowEnd) {
@@ -141,6 +275,7 @@ impl TestEnv {
             if windows.is_empty() {
                 return out;
             }
+            assert!(out.len() < ENDLESS, "the relay publishes without end");
             for window in windows {
                 out.extend(window.messages.iter().map(|message| event(message.message_id())));
                 self.answer(&window, &verdict, WindowEnd::Complete);
@@ -153,12 +288,25 @@ impl TestEnv {
     }
 }
 
+pub(super) const MS: Duration = Duration::from_millis(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
+/// The main loop polls the relay at least this often.
+const HEALTH_UPDATE: Duration = Duration::from_millis(250);
+
 pub(super) const READY: Broker = Broker::Ready(BrokerLimits { frame_max: 131_072 });
 pub(super) const RETURNED: Verdict = Verdict::Returned { code: 312 };
 
 pub(super) fn events(window: &Window) -> Vec<(u32, u32)> {
     let of = |id: &str| (event(id).aggregate, event(id).seq);
     window.messages.iter().map(|message| of(message.message_id())).collect()
+}
+
+pub(super) fn confirm(_: Event) -> Verdict {
+    Verdict::Confirmed
+}
+
+pub(super) fn nack(_: Event) -> Verdict {
+    Verdict::Nacked
 }
 
 pub(super) fn unroutable(event: Event) -> Verdict {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_relay::{Frame, Lsn, NotReadyReason, Verdict};
+use postrider_relay::{Broker, Frame, Lsn, NotReadyReason, Verdict};
 
 use super::env::TestEnv;
 
@@ -70,4 +70,12 @@ fn outstanding_events_do_not_block_a_server_shutdown() {
     }
     env.windows();
     assert!(env.disconnected);
+}
+
+#[test]
+fn reading_continues_during_an_outage_because_a_request_may_follow() {
+    let mut env = TestEnv::new(|settings| (settings.lanes, settings.window_events) = (1, 1));
+    env.relay.on_broker_state(env.now(), Broker::Down);
+    (0..10).for_each(|aggregate| env.commit(aggregate, 1));
+    assert!(env.relay.accepting());
 }

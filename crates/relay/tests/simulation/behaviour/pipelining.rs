@@ -6,6 +6,7 @@ use std::time::Duration;
 use postrider_relay::{Broker, Verdict, Window, WindowEnd};
 
 use super::env::{READY, TestEnv, events};
+use crate::settings::copies;
 
 fn pipelined(window_events: usize, events_per_key: usize, extra_lanes: usize) -> TestEnv {
     TestEnv::with_options(
@@ -93,4 +94,62 @@ fn order_holds_unless_an_event_is_rejected() {
         assert_eq!(delivered.into_values().collect::<Vec<_>>(), [EVENTS; 3], "seed {seed}");
     }
     assert!(successors > 1000, "only {successors} windows were pipelined");
+}
+
+#[test]
+fn a_window_gets_no_successor_if_that_could_change_the_order() {
+    type Case = fn(&mut TestEnv);
+    let cases: [(&str, Case); 3] = [
+        ("an earlier event has come back", |env| {
+            (1..=4).for_each(|seq| env.commit(1, seq));
+            let first = env.windows().remove(0);
+            env.answer(
+                &first,
+                |event| if event.seq == 1 { Verdict::Confirmed } else { Verdict::Unanswered },
+                WindowEnd::Disconnected,
+            );
+        }),
+        ("the window has several aggregates", |env| {
+            (1..=2).for_each(|aggregate| env.commit(aggregate, 1));
+            env.windows();
+        }),
+        ("the window has stalled", |env| {
+            (1..=2).for_each(|seq| env.commit(1, seq));
+            let first = env.windows().remove(0);
+            env.answer(
+                &first,
+                |event| if event.seq == 1 { Verdict::Confirmed } else { Verdict::Unanswered },
+                WindowEnd::Stalled,
+            );
+            // The later events have another route, which is not failing.
+            env.wal.values = vec![("event_type", "other".to_owned())];
+        }),
+    ];
+    for (name, case) in cases {
+        let mut env = pipelined(2, 4, 0);
+        case(&mut env);
+        (5..=10).for_each(|seq| env.commit(1, seq));
+        assert!(env.windows().is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn pipelining_needs_its_option_and_does_not_apply_with_extra_routes() {
+    for (pipelining, further) in [(false, Vec::new()), (true, vec![copies()])] {
+        let mut env = TestEnv::with_options(
+            |options| options.pipelining = pipelining,
+            |settings| {
+                (settings.window_events, settings.events_per_key, settings.mapping.further) = (2, 4, further);
+            },
+        );
+        (1..=10).for_each(|seq| env.commit(1, seq));
+        assert_eq!(env.windows().len(), 1);
+    }
+}
+
+#[test]
+fn one_aggregate_leaves_half_of_the_lanes_to_the_others() {
+    let mut env = pipelined(2, 100, 0);
+    (1..=100).for_each(|seq| env.commit(1, seq));
+    assert_eq!(env.windows().len(), 4);
 }

@@ -49,7 +49,7 @@ pub(crate) struct Decisions {
     /// Each aggregate that was discarded as a whole, the end of the WAL at that time, and the decision.
     discarded: Vec<(AggregateHash, Lsn, i64)>,
     /// The member `erasure` of each request that has one.
-    erasures: BTreeMap<i64, String>,
+    pub(crate) erasures: BTreeMap<i64, String>,
     /// The events that those have selected.
     erased: BTreeSet<Position>,
 }

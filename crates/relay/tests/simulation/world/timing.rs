@@ -1,0 +1,142 @@
+//! Checks when the relay acts: it names the time of its next action, and it runs no task without a reason.
+
+use std::time::Duration;
+
+use postrider_relay::quarantine::Scope;
+use postrider_relay::quarantine::task::{RowCause, RowToStore, Task};
+use postrider_relay::{Broker, Output, Reason, Unrouted};
+
+use super::World;
+use super::ending::Ending;
+use crate::settings::LANES;
+
+/// The tasks of the current session.
+#[derive(Default)]
+pub(super) struct TaskLog {
+    /// The number of tasks that have been started.
+    pub(super) started: u32,
+    /// The first survey, which completes the index, has succeeded.
+    is_index_loaded: bool,
+    /// When the last task failed, if it has to be repeated.
+    failed_at: Option<Duration>,
+    recounted_at: Option<Duration>,
+    auto_retried_at: Option<Duration>,
+    pruned_at: Option<Duration>,
+}
+
+impl TaskLog {
+    pub(super) fn on_result(&mut self, now: Duration, task: &Task, has_succeeded: bool) {
+        self.is_index_loaded |= has_succeeded && matches!(task, Task::Survey(_));
+        self.failed_at = (!has_succeeded && !matches!(task, Task::Prune { .. })).then_some(now);
+    }
+
+    pub(super) fn is_table_away(&self) -> bool {
+        !self.is_index_loaded || self.failed_at.is_some()
+    }
+}
+
+impl World {
+    /// Lets time pass without input. A caller that slept until the relay's deadline must not have missed anything.
+    pub(super) fn sleep(&mut self, pause: Duration) {
+        self.run_outputs();
+        // Building a window can make an event eligible for a kind of window that was tried before. It then leaves with the
+        // next poll.
+        self.run_outputs();
+        let (until, deadline) = (self.now + pause, self.relay.deadline().unwrap_or(Duration::MAX));
+        assert!(
+            deadline >= self.now,
+            "the deadline {deadline:?} has passed at {:?}, so the caller would spin",
+            self.now
+        );
+        // The deadline does not cover a retry on an extra lane, because a result is then certain to arrive.
+        let (windows, stalled) = self.broker.windows();
+        let has_lane = windows - stalled < LANES;
+        self.set_time(until.min(deadline.saturating_sub(Duration::from_micros(1))).max(self.now));
+        while let Some(output) = self.relay.next_output(self.now()) {
+            let has_deadline = match &output {
+                Output::Task(_, task) => !matches!(
+                    **task,
+                    Task::Survey(_) | Task::Recount { .. } | Task::AutoRetry | Task::Prune { .. }
+                ),
+                Output::Publish { .. } => has_lane,
+                Output::Check(_) => true,
+                _ => false,
+            };
+            assert!(!has_deadline, "{output:?} is due at {:?}, before the deadline {deadline:?}", self.now);
+            self.execute(output);
+        }
+        self.set_time(until);
+        self.run_outputs();
+    }
+
+    fn set_time(&mut self, now: Duration) {
+        self.now = now;
+        self.quarantine.table.database.now_us = self.now().unix_us;
+        if self.has_current_commit_times {
+            self.wal.now_us = self.now().unix_us;
+        }
+    }
+
+    fn check_row(&self, row: &RowToStore) {
+        // A replayed copy has no key, because giving it up does not give up its event.
+        assert_eq!(row.row_key.is_some(), self.marks_rows && row.replay.is_none(), "{row:?}");
+        if row.is_waiting() {
+            return;
+        }
+        // The cause decides whether a row is retried automatically.
+        let cause = match row.reason {
+            Reason::Follower => RowCause::Follower,
+            Reason::Unrouted | Reason::Unconfirmed | Reason::ChannelClosed => RowCause::Route,
+            _ => RowCause::Message,
+        };
+        assert_eq!(row.cause, Some(cause), "{row:?}");
+        if row.reason == Reason::Unrouted && row.replay.is_none() {
+            assert_eq!(row.scope == Scope::Event, self.settings.unrouted == Unrouted::Event, "{row:?}");
+        }
+    }
+
+    /// Checks a task that the relay starts.
+    pub(super) fn check_task(&mut self, task: &Task) {
+        let (now, log) = (self.now, &mut self.tasks);
+        log.started += 1;
+        if let Some(failed_at) = log.failed_at {
+            let backoff = self.settings.backoff;
+            return assert!(
+                now >= failed_at + backoff.first.mul_f64(1.0 - backoff.jitter),
+                "{task:?} is repeated at once"
+            );
+        }
+        let keep_apart = |last: &mut Option<Duration>, seconds| {
+            let is_due = last.replace(now).is_none_or(|last| now >= last + Duration::from_secs(seconds));
+            assert!(is_due, "{task:?} runs too often");
+        };
+        let is_ending = matches!(self.ending, Some(Ending::Drain | Ending::Session));
+        let is_useful = match task {
+            Task::Page { .. } | Task::Read { .. } | Task::ReadDue { .. } => {
+                !is_ending && matches!(self.broker.state(), Broker::Ready(_))
+            }
+            Task::Recount { expected, .. } => {
+                keep_apart(&mut log.recounted_at, 10);
+                !is_ending && *expected > 0
+            }
+            Task::AutoRetry => {
+                keep_apart(&mut log.auto_retried_at, 1);
+                self.options.auto_retry
+            }
+            Task::Prune { after: None, .. } => {
+                keep_apart(&mut log.pruned_at, 3600);
+                !is_ending
+            }
+            Task::Open { .. } | Task::Positions { .. } | Task::Survey(_) | Task::Prune { .. } => !is_ending,
+            Task::Finish { delivered, failed, replays } => delivered.len() + failed.len() + replays.len() > 0,
+            Task::Store(rows) => {
+                for row in rows {
+                    self.check_row(row);
+                }
+                true
+            }
+            Task::Refresh(_) | Task::Request { .. } | Task::Delivered(_) | Task::PutBack(..) => true,
+        };
+        assert!(is_useful, "{task:?} runs without a reason during {:?}", self.ending);
+    }
+}
