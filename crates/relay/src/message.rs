@@ -177,10 +177,10 @@ impl Message {
     pub(crate) fn fitted_without_trace(&self, frame_max: usize) -> Option<Message> {
         let trace =
             HeaderValue::Text(self.kept_traceparent().filter(|text| headers::is_trace_context(text))?);
-        [TRACEPARENT, ""].into_iter().find_map(|suffix| {
+        [Some(TRACEPARENT), None].into_iter().find_map(|only| {
             let mut others = HeaderTable::default();
             for (name, value) in self.headers() {
-                if value != trace || !name.ends_with(suffix) {
+                if value != trace || only.is_some_and(|only| name != only) {
                     others.push(name, value);
                 }
             }

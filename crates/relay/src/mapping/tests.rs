@@ -233,14 +233,17 @@ fn an_invalid_traceparent_header_is_dropped() {
 
 #[test]
 fn only_copies_of_the_trace_context_make_room_in_the_frame() {
-    let header = format!(r#""{TRACE}", "copy": "{TRACE}", "context": "in {TRACE}""#);
+    let header = format!(r#""{TRACE}", "apm-traceparent": "{TRACE}", "context": "in {TRACE}""#);
     let message = with_trace_header(&header, "").unwrap().message;
     let names = |frame_max| {
         let fitted = message.fitted_without_trace(frame_max)?;
-        Some([TRACEPARENT, "copy", "context"].map(|name| fitted.headers().any(|(found, _)| found == name)))
+        Some(
+            [TRACEPARENT, "apm-traceparent", "context"]
+                .map(|name| fitted.headers().any(|(found, _)| found == name)),
+        )
     };
     // A text header takes six bytes besides its name and its value.
-    let [first, second] = [TRACEPARENT, "copy"].map(|name| 6 + name.len() + TRACE.len());
+    let [first, second] = [TRACEPARENT, "apm-traceparent"].map(|name| 6 + name.len() + TRACE.len());
     let size = message.header_frame_bytes();
     assert_eq!(names(size - first), Some([false, true, true]));
     assert_eq!(names(size - first - 1), Some([false, false, true]));

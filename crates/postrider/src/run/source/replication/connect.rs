@@ -163,6 +163,7 @@ impl Replication {
                 self.fail(Error::Standby { pid: Some(pid) })
             }
             Found::Polling => {
+                self.memory.caught_up_to = None;
                 let why =
                     format!("the relay {} polls and uses no replication slot", self.settings.target.slot());
                 SourceEvent::Disconnected(self.retry_later(NoSession::Switching(why)))
