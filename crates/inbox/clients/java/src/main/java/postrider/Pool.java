@@ -86,7 +86,8 @@ final class Pool implements Transactions {
             connection.setAutoCommit(autoCommit);
             return true;
         } catch (SQLException error) {
-            // The driver also refuses if a handler has turned auto-commit on. Some pools would keep lending an aborted connection.
+            // The driver also refuses if a handler has turned auto-commit on.
+            // Some pools would keep lending an aborted connection.
             return false;
         } catch (Throwable error) {
             // Not every pool ends an open transaction before it lends the connection again.

@@ -80,7 +80,8 @@ class CleanupTest {
         try (var only = Subject.PLAIN.getConnection()) {
             var loader = getClass().getClassLoader();
             var lent = Proxy.newProxyInstance(loader, new Class<?>[] {Connection.class},
-                    (proxy, method, arguments) -> method.getName().equals("close") ? null : call(only, method, arguments));
+                    (proxy, method, arguments) -> method.getName().equals("close") ? null
+                            : call(only, method, arguments));
             var pool = (DataSource) Proxy.newProxyInstance(loader, new Class<?>[] {DataSource.class},
                     (proxy, method, arguments) -> method.getName().equals("getConnection") ? lent
                             : call(Subject.PLAIN, method, arguments));
