@@ -159,10 +159,21 @@ for (const driver of Object.keys(DRIVERS)) {
       });
     }
 
+    it('a write that is started together with a step survives its rollback', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const failing = (tx) => assert.rejects(tx.transaction(LATE_STEPS.fails), /the step failed/);
+      await handle((tx) => Promise.all([Promise.resolve(insert(tx, 'own')), failing(tx)]));
+      assert.deepEqual(await written(), ['own']);
+    });
+
     it('a handler may read beside a step that rolls back', async (t) => {
       const { handle, written } = await open(t, driver);
-      const read = (tx) => tx.execute('with it as (select 1) select * from it');
-      await handle(beside((tx) => tx.execute('select 1').then(() => read(tx))));
+      for (const read of [
+        '/* a */ -- b\n select 1',
+        'with it as (select 1) select * from it',
+        'show timezone',
+      ])
+        await handle(beside((tx) => tx.execute(read)));
       assert.deepEqual(await written(), []);
     });
 

@@ -15,10 +15,12 @@ import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
 const LIMIT_MS = 1000;
 const PAUSE_MS = 1;
 
-/** A statement that is taken to write nothing. The library writes by selecting its own functions. */
-const READ = /^[\s(]*(select\b(?! postrider\.)|with\b(?!.*\b(insert|update|delete|merge)\b))/is;
+const LEADING_COMMENTS = /^(\s|\(|--.*|\/\*[\s\S]*?\*\/)*/;
+const QUERY = /^(select|show|with(?!.*\b(insert|update|delete|merge)\b))\b/is;
+const OWN_FUNCTION = /\bpostrider\.\w+\s*\(/i;
 
 export interface Step {
+  readonly group: Steps;
   readonly parent?: Step;
   /** The promise that the handler got. */
   result?: Promise<unknown>;
@@ -42,8 +44,14 @@ export class Steps {
 
   /** Starts a step inside the running one. It is open until its promise has settled. */
   track(start: (step: Step) => Promise<unknown>): Promise<unknown> {
-    const step: Step = { parent: running.getStore() };
-    step.result = running.run(step, start, step).then(
+    const outer = running.getStore(); // It can belong to another handler, whose step has started this one.
+    const step: Step = { group: this, parent: outer?.group === this ? outer : undefined };
+    const begin = async () => {
+      await setImmediate(); // Statements that were started in the same turn then precede the savepoint.
+      step.isOverlapped = false;
+      return await start(step);
+    };
+    step.result = running.run(step, begin).then(
       (value) => {
         this.noteSuccess(step);
         return value;
@@ -58,7 +66,7 @@ export class Steps {
   }
 
   noteStatement(text: string): void {
-    if (!this.areOpen || READ.test(text)) return;
+    if (!this.areOpen || isRead(text)) return;
     for (const step of this.open) step.isOverlapped ||= !isWithin(running.getStore(), step);
   }
 
@@ -126,6 +134,11 @@ export class Steps {
  */
 export function inStep<T>(owner: Step | undefined, send: () => T): T {
   return !owner || isWithin(running.getStore(), owner) ? send() : running.run(owner, send);
+}
+
+/** Whether a statement is taken to write nothing. The library writes by selecting its own functions. */
+function isRead(text: string): boolean {
+  return QUERY.test(text.replace(LEADING_COMMENTS, '')) && !OWN_FUNCTION.test(text);
 }
 
 function isInsideRollback({ parent }: Step): boolean {
