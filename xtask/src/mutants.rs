@@ -14,6 +14,9 @@ pub(crate) fn run(root: &Path, arguments: &MutantsArgs) -> Result<()> {
     ensure!(installed, "find cargo-mutants: install it with `cargo install --locked cargo-mutants`");
     let mut command = cargo();
     command.args(["mutants", "--package", "postrider-relay", "--output", "target"]).current_dir(root);
+    // Each mutant needs a build and a test run. Leave out the example and the doctests, do not copy installed packages, and
+    // do not shrink the input of a failed property test.
+    command.args(["--cargo-arg=--tests", "--gitignore=true"]).env("PROPTEST_MAX_SHRINK_ITERS", "0");
     for module in MODULES {
         command.arg(format!("--file=crates/relay/src/{module}.rs"));
         command.arg(format!("--file=crates/relay/src/{module}/**/*.rs"));
