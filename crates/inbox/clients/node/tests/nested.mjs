@@ -159,13 +159,6 @@ for (const driver of Object.keys(DRIVERS)) {
       });
     }
 
-    it('a write that is started together with a step survives its rollback', async (t) => {
-      const { handle, written } = await open(t, driver);
-      const failing = (tx) => assert.rejects(tx.transaction(LATE_STEPS.fails), /the step failed/);
-      await handle((tx) => Promise.all([Promise.resolve(insert(tx, 'own')), failing(tx)]));
-      assert.deepEqual(await written(), ['own']);
-    });
-
     it('a handler may read beside a step that rolls back', async (t) => {
       const { handle, written } = await open(t, driver);
       for (const read of [
@@ -476,4 +469,18 @@ it("the handler's error stands, and its connection is freed, if Drizzle cannot r
   await assert.rejects(handle(handler), { reason: 'poison', message: 'a bad row', attempts: 1 });
   assert.equal(release.mock.callCount(), 1);
   assert.equal(await handle(ignore), 'process');
+});
+
+it('pg keeps a write that is started together with a step that rolls back', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  const failing = (tx) => assert.rejects(tx.transaction(LATE_STEPS.fails), /the step failed/);
+  await handle((tx) => Promise.all([Promise.resolve(insert(tx, 'own')), failing(tx)]));
+  assert.deepEqual(await written(), ['own']);
+});
+
+it('pg commits nothing of a step that a failing step around it has abandoned', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  const outer = (tx) => Promise.all([tx.transaction(LATE_STEPS.writes), LATE_STEPS.fails()]);
+  await handle((tx) => tx.transaction(outer).catch(() => setTimeout(50))).catch(ignore);
+  assert.deepEqual(await written(), []);
 });

@@ -73,8 +73,7 @@ export class Guard {
     const callback = values.at(-1);
     if (this.isRevoked) return this.refuse(name, callback);
     if (name === 'savepoint' && typeof callback === 'function') {
-      const start = async (work: Work) =>
-        this.isRevoked ? this.refuse(name, work) : send(...values.slice(0, -1), work);
+      const start = (work: Work) => send(...values.slice(0, -1), work);
       const run = (step?: Step) => this.savepoint(start, callback as Work, step);
       return this.steps ? this.steps.track(run) : run();
     }

@@ -46,12 +46,7 @@ export class Steps {
   track(start: (step: Step) => Promise<unknown>): Promise<unknown> {
     const outer = running.getStore(); // It can belong to another handler, whose step has started this one.
     const step: Step = { group: this, parent: outer?.group === this ? outer : undefined };
-    const begin = async () => {
-      await setImmediate(); // Statements that were started in the same turn then precede the savepoint.
-      step.isOverlapped = false;
-      return await start(step);
-    };
-    step.result = running.run(step, begin).then(
+    step.result = running.run(step, start, step).then(
       (value) => {
         this.noteSuccess(step);
         return value;
@@ -67,7 +62,10 @@ export class Steps {
 
   noteStatement(text: string): void {
     if (!this.areOpen || isRead(text)) return;
-    for (const step of this.open) step.isOverlapped ||= !isWithin(running.getStore(), step);
+    // With pg, statements that were started before a step can still precede its savepoint.
+    const sender = running.getStore();
+    if (sender && /^savepoint sp\d+$/.test(text)) sender.isOverlapped = false;
+    for (const step of this.open) step.isOverlapped ||= !isWithin(sender, step);
   }
 
   /** A refused statement may belong to an open step, which might ignore the error. */
