@@ -172,15 +172,17 @@ impl Message {
 
     /// Copies the message without its [kept trace context](Self::kept_traceparent), if its headers then fit into `frame_max`.
     ///
-    /// Only exact copies of that value are removed. One with another name, which a preset or the application has added, is
-    /// removed only if that is necessary.
+    /// Only exact copies of that value are removed, and no more than necessary: first `traceparent`, then the attributes of
+    /// `CloudEvents`, and then those with any name, which a preset or the application has added.
     pub(crate) fn fitted_without_trace(&self, frame_max: usize) -> Option<Message> {
         let trace =
             HeaderValue::Text(self.kept_traceparent().filter(|text| headers::is_trace_context(text))?);
-        [Some(TRACEPARENT), None].into_iter().find_map(|only| {
+        let selections: [fn(&str) -> bool; 3] =
+            [|name| name == TRACEPARENT, |name| name.ends_with(TRACEPARENT), |_| true];
+        selections.into_iter().find_map(|is_selected| {
             let mut others = HeaderTable::default();
             for (name, value) in self.headers() {
-                if value != trace || only.is_some_and(|only| name != only) {
+                if value != trace || !is_selected(name) {
                     others.push(name, value);
                 }
             }
