@@ -151,3 +151,23 @@ fn headers_may_fill_the_frame_exactly() {
         assert_eq!((env.windows().len(), env.table.rows.len()), (sent, quarantined));
     }
 }
+
+#[test]
+fn a_trace_header_is_left_out_if_the_message_fits_only_without_it() {
+    const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let mut env = TestEnv::new(|_| {});
+    env.wal.values = vec![("headers", format!(r#"{{"traceparent": "{TRACE}"}}"#))];
+    env.commit(1, 1);
+    let mut size = expect_alone(&mut env, 1).messages[0].header_frame_bytes();
+    for (sent, quarantined) in [(1, 0), (0, 1)] {
+        let frame_max = u32::try_from(size - 1).unwrap();
+        env.relay.on_broker_state(env.now(), Broker::Down);
+        env.relay.on_broker_state(env.now(), Broker::Ready(BrokerLimits { frame_max }));
+        let windows = env.windows();
+        assert_eq!((windows.len(), env.table.rows.len()), (sent, quarantined));
+        if let Some(window) = windows.first() {
+            assert!(window.messages[0].headers().all(|(name, _)| name != "traceparent"));
+            size = window.messages[0].header_frame_bytes();
+        }
+    }
+}
