@@ -172,7 +172,7 @@ impl Message {
 
     /// Copies the message without its [kept trace context](Self::kept_traceparent), if its headers then fit into `frame_max`.
     ///
-    /// Only exact copies of that value are removed, and no more than necessary: first `traceparent`, then the attributes of
+    /// Only exact copies of that value are removed, in up to three steps: first `traceparent`, then the attributes of
     /// `CloudEvents`, and then those with any name, which a preset or the application has added.
     pub(crate) fn fitted_without_trace(&self, frame_max: usize) -> Option<Message> {
         let trace =

@@ -478,9 +478,11 @@ it('pg keeps a write that is started together with a step that rolls back', asyn
   assert.deepEqual(await written(), ['own']);
 });
 
-it('pg commits nothing of a step that a failing step around it has abandoned', async (t) => {
-  const { handle, written } = await open(t, 'pg');
-  const outer = (tx) => Promise.all([tx.transaction(LATE_STEPS.writes), LATE_STEPS.fails()]);
-  await handle((tx) => tx.transaction(outer).catch(() => setTimeout(50))).catch(ignore);
-  assert.deepEqual(await written(), []);
+it('pg retries a handler whose failing step has abandoned a step inside it', async (t) => {
+  const { handle, written } = await open(t, 'pg', 2);
+  const call = t.mock.fn(async () => {});
+  call.mock.mockImplementationOnce(LATE_STEPS.fails);
+  const outer = (tx) => Promise.all([tx.transaction(LATE_STEPS.writes), call()]);
+  assert.equal(await handle((tx) => tx.transaction(outer).catch(() => setTimeout(50))), 'process');
+  assert.deepEqual([call.mock.callCount(), await written()], [2, ['late']]);
 });

@@ -10,6 +10,7 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { setImmediate, setTimeout as sleep } from 'node:timers/promises';
+import { sqlstate } from '../model/errors';
 
 /** The longest wait for late steps. The handler may have given up one that never ends. */
 const LIMIT_MS = 1000;
@@ -106,9 +107,12 @@ export class Steps {
     for (const step of this.open) step.result?.catch(() => {});
   }
 
-  private noteRollback(step: Step, cause: unknown): void {
+  private noteRollback(step: Step, error: unknown): void {
     if (!this.open.delete(step) && this.areLate) return; // Only its RELEASE was refused.
     step.isRolledBack = true;
+    // 3B001 means that another step has removed its savepoint. As a cause, it would be taken for a sign
+    // that the handler has ended the transaction, which is not retried.
+    const cause = sqlstate(error) === '3B001' ? undefined : error;
     // A late step may recover from the failure of a step inside it.
     if (this.areLate && !(step.parent && this.open.has(step.parent))) {
       this.fail('was rolled back', { cause });
