@@ -9,7 +9,7 @@ use testenv::oracle::{Fault, Verdict};
 use testenv::writer::Backlog;
 use tokio::time::sleep;
 
-use crate::support::{LIMIT, Options, Scenario, run_scenario};
+use crate::support::{LIMIT, Options, Scenario, TestEvent, run_scenario};
 
 /// For how long the consumer is slow.
 const SLOW: Duration = Duration::from_secs(8);
@@ -87,18 +87,57 @@ async fn a_small_queue_with_a_slow_consumer_keeps_the_order() -> Result<()> {
 }
 
 #[tokio::test]
-async fn several_events_per_key_lose_order_but_no_events() -> Result<()> {
+async fn several_events_per_key_lose_no_events() -> Result<()> {
     let options = small_queue(QueueKind::Classic).set("rabbitmq.events_per_key", "100");
     let mut verdict = run_with_backlog("small queue, 100 events of a key", options, async |scenario| {
         consume_slowly(scenario, SLOW).await?;
         ensure_refused(scenario).await
     })
     .await?;
-    ensure!(!verdict.out_of_order.is_empty(), "expected events out of order");
+    // An event is overtaken only if the consumer happens to make room in the middle of a window.
     verdict.out_of_order.clear();
     verdict.expect_clean()?;
     ensure!(verdict.duplicates == 0, "unexpected duplicates");
     Ok(())
+}
+
+#[tokio::test]
+async fn several_events_per_key_overtake_a_rejected_event() -> Result<()> {
+    // The queue has room for only one large event, but for all small ones beside it.
+    let (large, small) = (600, 30);
+    let arguments = vec![
+        ("x-max-length-bytes", Value::Long(1000)),
+        ("x-overflow", Value::Text("reject-publish".to_owned())),
+    ];
+    let options = Options { queue: QueueKind::Classic, arguments, ..Options::broker_link() }
+        .set("retry.attempts", ATTEMPTS)
+        .set("rabbitmq.events_per_key", "100");
+    run_scenario("an overtaken event", options, async |scenario| {
+        let event = |seq, payload_bytes| TestEvent { payload_bytes, ..TestEvent::new("a", seq) };
+        scenario.start_relay().await?;
+        // The first event stays unconfirmed until the others are read, so those share a window.
+        scenario.broker_link().stall();
+        let first = scenario.write_event(&event(1, large)).await?;
+        scenario.wait_outstanding(1).await?;
+        let rejected = scenario.write_event(&event(2, large)).await?;
+        let overtaking = scenario.write_event(&event(3, small)).await?;
+        scenario.wait_outstanding(3).await?;
+        scenario.broker_link().resume();
+        ensure_refused(scenario).await?;
+
+        let queue = &scenario.env.queue;
+        eventually(
+            "the small event to arrive",
+            LIMIT,
+            async || Ok((queue.depth().await? == 2).then_some(())),
+        )
+        .await?;
+        for expected in [first, overtaking, rejected] {
+            assert_eq!(queue.wait_take(LIMIT).await?.properties.message_id, Some(expected));
+        }
+        scenario.stop_relay(LIMIT).await
+    })
+    .await
 }
 
 #[tokio::test]
