@@ -5,7 +5,9 @@ import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
 import { describe, it } from 'node:test';
 import { setImmediate, setTimeout } from 'node:timers/promises';
+import { sql } from 'drizzle-orm';
 import { drizzle as onPg } from 'drizzle-orm/node-postgres';
+import { pgTable, text as textColumn } from 'drizzle-orm/pg-core';
 import { drizzle as onPostgresJs } from 'drizzle-orm/postgres-js';
 import { emit, PoisonError, Processor, withDrizzle } from 'postrider';
 import { deliver } from 'postrider/testing';
@@ -232,6 +234,34 @@ for (const driver of Object.keys(DRIVERS)) {
       const { handle, written } = await open(t, driver);
       assert.equal(await handle(givingUp(1, () => setTimeout(20))), 'process');
       assert.deepEqual(await written(), ['half', 'own']);
+    });
+
+    it('two late steps that succeed one after the other are committed', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const [wroteA, wroteB] = [signal(), signal()];
+      const step = (id, wrote, end) => (inner) => insert(inner, id).then(wrote.send).then(end);
+      await handle(async (tx) => {
+        const first = tx
+          .transaction(step('a', wroteA, () => wroteB.then(() => setTimeout(20))))
+          .catch(ignore);
+        await wroteA;
+        tx.transaction(step('b', wroteB, () => first)).catch(ignore);
+        await wroteB;
+      });
+      assert.deepEqual(await written(), ['a', 'b']);
+    });
+
+    it('a step that rolls back may use a statement that an earlier step has prepared', async (t) => {
+      const { handle, written } = await open(t, driver);
+      const table = pgTable('written', { id: textColumn() });
+      const row = { id: sql.placeholder('id') };
+      await handle(async (tx) => {
+        const write = await tx.transaction(async (inner) => inner.insert(table).values(row).prepare('write'));
+        const failing = () => write.execute({ id: 'undone' }).then(LATE_STEPS.fails);
+        await assert.rejects(tx.transaction(failing), /the step failed/);
+        await tx.transaction(() => write.execute({ id: 'kept' }));
+      });
+      assert.deepEqual(await written(), ['kept']);
     });
 
     it('a late step that never ends fails the attempt, even if the last wait for it fails', async (t) => {

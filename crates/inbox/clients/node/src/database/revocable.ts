@@ -71,18 +71,21 @@ export class Guard {
 
   private call(send: Send, name: PropertyKey, values: unknown[]): unknown {
     const callback = values.at(-1);
-    if (this.isRevoked) return this.refuse(name, callback);
+    const text = String(Object(values[0]).text ?? values[0]);
+    if (this.isRevoked) {
+      this.steps?.noteRefusal(text);
+      return this.refuse(name, callback);
+    }
     if (name === 'savepoint' && typeof callback === 'function') {
       const start = (work: Work) => send(...values.slice(0, -1), work);
       const run = (step?: Step) => this.savepoint(start, callback as Work, step);
       return this.steps ? this.steps.track(run) : run();
     }
-    this.steps?.noteStatement(String(Object(values[0]).text ?? values[0]));
+    this.steps?.noteStatement(text);
     return send(...values);
   }
 
   private refuse(name: PropertyKey, callback: unknown): unknown {
-    this.steps?.noteRefusal();
     const error = new Error(
       `the transaction has ended: ${this.reason}, so its database connection can no longer be used`,
     );

@@ -19,6 +19,7 @@ const PAUSE_MS = 1;
 const LEADING_COMMENTS = /^(\s|\(|--.*|\/\*[\s\S]*?\*\/)*/;
 const QUERY = /^(select|show|with(?!.*\b(insert|update|delete|merge)\b))\b/is;
 const OWN_FUNCTION = /\bpostrider\.\w+\s*\(/i;
+const END_OF_STEP = /^(release|rollback to) savepoint sp\d+$/;
 
 export interface Step {
   readonly group: Steps;
@@ -41,6 +42,10 @@ export class Steps {
 
   get areOpen(): boolean {
     return this.open.size > 0;
+  }
+
+  isOpen(step: Step): boolean {
+    return this.open.has(step);
   }
 
   /** Starts a step inside the running one. It is open until its promise has settled. */
@@ -70,7 +75,10 @@ export class Steps {
   }
 
   /** A refused statement may belong to an open step, which might ignore the error. */
-  noteRefusal(): void {
+  noteRefusal(text: string): void {
+    // With pg, Drizzle still tries to end a step that has succeeded.
+    const sender = running.getStore();
+    if (sender && !this.isOpen(sender) && END_OF_STEP.test(text)) return;
     if (this.areOpen) this.fail('did not finish');
   }
 
@@ -132,10 +140,11 @@ export class Steps {
 
 /**
  * Calls `send` as a part of the step whose client is being used. The asynchronous context does not always show that
- * step, for example in the callback of a shared queue.
+ * step, for example in the callback of a shared queue. A prepared statement keeps the client of a step that has ended.
  */
 export function inStep<T>(owner: Step | undefined, send: () => T): T {
-  return !owner || isWithin(running.getStore(), owner) ? send() : running.run(owner, send);
+  const isHidden = owner?.group.isOpen(owner) && !isWithin(running.getStore(), owner);
+  return isHidden ? running.run(owner, send) : send();
 }
 
 /** Whether a statement is taken to write nothing. The library writes by selecting its own functions. */
