@@ -4,12 +4,12 @@ import asyncio
 import gc
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 from uuid import uuid4
 
 import asyncpg.transaction
@@ -19,11 +19,11 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 from subjects import KINDS, Subject
-from test_adapters import sql
-from test_commits import Quiet
+from test_adapters import ONCE, URL, message, sql
+from test_commits import Handwritten, Quiet
 from test_failed_handlers import count_lines, fail_holding, insert_line, without_cursor
 
-from postrider import PoisonError
+from postrider import PoisonError, Processor, RejectedError
 from postrider._database import drivers, generators
 from postrider._telemetry.metrics import Metrics
 from postrider._watchdog.watch import Watch
@@ -147,6 +147,27 @@ class Cleanup(Quiet):
             Fault("metrics").process(subject, error)
         self.assertIs(error.__context__, context)
         self.assertIn("has failed too: OSError: the cleanup is broken", logs.output[0])
+
+    def test_an_adapter_may_translate_the_error(self) -> None:
+        class Translating(Handwritten):
+            @contextmanager
+            def for_handler(self) -> Iterator[Any]:
+                try:
+                    yield self.connection
+                except KeyError:
+                    raise PoisonError("translated") from None
+                except PoisonError as error:
+                    raise ValueError("translated") from error
+
+        for error, reason in [(KeyError("a bad row"), "poison"), (PoisonError("a bad row"), "exhausted")]:
+            with (
+                self.subTest(reason),
+                psycopg.connect(URL, autocommit=True) as connection,
+                closing(Processor(str(uuid4()), limits=ONCE, database=Translating(connection))) as processor,
+                self.assertRaisesRegex(RejectedError, "translated") as raised,
+            ):
+                processor.process(message(), Mock(side_effect=error))
+            self.assertEqual(raised.exception.reason, reason)
 
     def test_an_error_whose_attributes_cannot_be_set(self) -> None:
         @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from .._model import describe_failure, is_interruption
+from .._model import PoisonError, describe_failure, is_interruption
 from .._telemetry.log import log
 
 
@@ -10,7 +10,7 @@ class HandlerError:
     """Remembers a handler's error. As a context manager, it raises that in place of a later one.
 
     Enter it around each layer of the cleanup, so that the next layer sees the handler's error too. A request
-    to stop is not a fault, and passes through.
+    to stop is not a fault, and passes through. So does an adapter's translation of the handler's error.
     """
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
@@ -25,6 +25,9 @@ class HandlerError:
     def __exit__(self, _kind: object, fault: BaseException | None, _traceback: object) -> None:
         error = self.error
         if error is None or fault is None or fault is error or is_interruption(fault, self._is_stopping()):
+            return
+        if fault.__cause__ is error or isinstance(fault, PoisonError):
+            self.error = fault
             return
         self.faults.append(fault)
         log.warning("the cleanup after a failed handler has failed too: %s", describe_failure(fault))
