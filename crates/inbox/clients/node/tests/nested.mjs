@@ -501,6 +501,20 @@ it("the handler's error stands, and its connection is freed, if Drizzle cannot r
   assert.equal(await handle(ignore), 'process');
 });
 
+it('pg fails an attempt whose late step takes a refused RELEASE for a failure', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  const wrote = signal();
+  const reserve = async (tx) => {
+    await insert(tx, 'reserved');
+    wrote.send();
+    await setTimeout(20);
+  };
+  const step = (tx) => tx.transaction(reserve).then(() => insert(tx, 'paid'), ignore);
+  const handler = (tx) => Promise.race([tx.transaction(step), wrote]);
+  await assert.rejects(handle(handler), UNFINISHED);
+  assert.deepEqual(await written(), []);
+});
+
 it('pg keeps a write that is started together with a step that rolls back', async (t) => {
   const { handle, written } = await open(t, 'pg');
   const failing = (tx) => assert.rejects(tx.transaction(LATE_STEPS.fails), /the step failed/);

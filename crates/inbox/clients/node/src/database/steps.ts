@@ -76,9 +76,9 @@ export class Steps {
 
   /** A refused statement may belong to an open step, which might ignore the error. */
   noteRefusal(text: string): void {
-    // With pg, Drizzle still tries to end a step that has succeeded.
+    // With pg, Drizzle still tries to end a step that has succeeded. A parent would take the refusal for its failure.
     const sender = running.getStore();
-    if (sender && !this.isOpen(sender) && END_OF_STEP.test(text)) return;
+    if (sender && !sender.parent && !this.isOpen(sender) && END_OF_STEP.test(text)) return;
     if (this.areOpen) this.fail('did not finish');
   }
 
