@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from ._database import drivers
 from ._database.adapters import Database, Pool, Transaction, require_database
 from ._forks import PerProcess
+from ._handling.cleanup import has_library_cleanup
 from ._handling.deferrals import Deferrals
 from ._handling.job import Job
 from ._handling.retries import Retries
@@ -231,6 +232,7 @@ class _AwaitableTransaction:
         self._transaction = transaction
         self._accepts_commit = getattr(transaction, "_accepts_commit", False)
         self._single_statements = getattr(transaction, "_single_statements", False)
+        self._has_library_cleanup = has_library_cleanup(transaction)
 
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return self._transaction.fetch(query, parameters, setup)

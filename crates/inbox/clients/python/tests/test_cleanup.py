@@ -25,6 +25,7 @@ from test_failed_handlers import count_lines, fail_holding, insert_line, without
 
 from postrider import PoisonError, Processor, RejectedError
 from postrider._database import drivers, generators
+from postrider._handling.job import Job
 from postrider._telemetry.metrics import Metrics
 from postrider._watchdog.watch import Watch
 
@@ -156,8 +157,8 @@ class Cleanup(Quiet):
                     yield self.connection
                 except KeyError:
                     raise PoisonError("translated") from None
-                except PoisonError as error:
-                    raise ValueError("translated") from error
+                except PoisonError:
+                    raise ValueError("translated") from None
 
         for error, reason in [(KeyError("a bad row"), "poison"), (PoisonError("a bad row"), "exhausted")]:
             with (
@@ -168,6 +169,25 @@ class Cleanup(Quiet):
             ):
                 processor.process(message(), Mock(side_effect=error))
             self.assertEqual(raised.exception.reason, reason)
+
+    def test_an_error_that_an_adapter_ignores_does_not_reach_the_next_handler(self) -> None:
+        ignored = []
+
+        class Ignoring(Handwritten):
+            @contextmanager
+            def for_handler(self) -> Iterator[Any]:
+                try:
+                    yield self.connection
+                except KeyError as error:
+                    ignored.append(error)
+
+        jobs, handler = [Job(message()) for _ in range(3)], Mock(side_effect=[KeyError(), None, None])
+        with (
+            psycopg.connect(URL, autocommit=True) as connection,
+            closing(Processor(str(uuid4()), limits=ONCE, database=Ignoring(connection))) as processor,
+        ):
+            processor._advance(jobs, handler)
+        self.assertEqual(([job.verdict() for job in jobs], len(ignored)), (["process"] * 3, 1))
 
     def test_an_error_whose_attributes_cannot_be_set(self) -> None:
         @dataclass(frozen=True)

@@ -2,15 +2,21 @@
 
 from collections.abc import Callable
 
-from .._model import PoisonError, describe_failure, is_interruption
+from .._model import describe_failure, is_interruption
 from .._telemetry.log import log
 
 
+def has_library_cleanup(transaction: object) -> bool:
+    """Whether `for_handler` is the library's code. An application's own may translate a handler's error."""
+    module = getattr(getattr(transaction, "for_handler", None), "__module__", None)
+    return getattr(transaction, "_has_library_cleanup", str(module).startswith("postrider."))
+
+
 class HandlerError:
-    """Remembers a handler's error. As a context manager, it raises that in place of a later one.
+    """Remembers one handler's error. As a context manager, it raises that in place of a later one.
 
     Enter it around each layer of the cleanup, so that the next layer sees the handler's error too. A request
-    to stop is not a fault, and passes through. So does an adapter's translation of the handler's error.
+    to stop is not a fault, and passes through.
     """
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
@@ -24,10 +30,10 @@ class HandlerError:
 
     def __exit__(self, _kind: object, fault: BaseException | None, _traceback: object) -> None:
         error = self.error
-        if error is None or fault is None or fault is error or is_interruption(fault, self._is_stopping()):
-            return
-        if fault.__cause__ is error or isinstance(fault, PoisonError):
+        if error is None:
             self.error = fault
+            return
+        if fault is None or fault is error or is_interruption(fault, self._is_stopping()):
             return
         self.faults.append(fault)
         log.warning("the cleanup after a failed handler has failed too: %s", describe_failure(fault))

@@ -12,7 +12,7 @@ from psycopg import AsyncConnection, Connection
 from .._database import drivers, errors, sql
 from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
 from .._watchdog.watch import Watch
-from .cleanup import HandlerError
+from .cleanup import HandlerError, has_library_cleanup
 from .job import Job
 from .reporter import Reporter
 from .result import Result
@@ -110,7 +110,7 @@ async def handle_all(
                     break
                 record.claimed.append((job, Result(verdict)))
             if record.claimed[-1][1].kind == "process":
-                in_handler = True
+                in_handler, raised = True, HandlerError(is_stopping)
                 record.handlers += 1
                 watch.begin("handler")
                 # A message that fails is stored as it was delivered.
@@ -120,8 +120,12 @@ async def handle_all(
                         # An application's own adapter cannot name its connection in any other way.
                         if watch.driver is None and isinstance(argument, Connection | AsyncConnection):
                             watch.driver = argument
-                        with raised:
-                            await _call(handler, message, argument, watch, record, raised)
+                        try:
+                            with raised:
+                                await _call(handler, message, argument, watch, record, raised)
+                        finally:
+                            if not has_library_cleanup(watch.transaction):
+                                raised.error = None  # Whatever the adapter raises is the handler's error.
                 in_handler = False
                 if record.suspect == "database":
                     record.suspect = "handler"
