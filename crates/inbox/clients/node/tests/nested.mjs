@@ -515,6 +515,23 @@ it('pg fails an attempt whose late step takes a refused RELEASE for a failure', 
   assert.deepEqual(await written(), []);
 });
 
+it('pg commits two late steps if the parent of one has ended', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  const [wroteA, wroteB] = [signal(), signal()];
+  const step = (id, wrote, end) => (inner) => insert(inner, id).then(wrote.send).then(end);
+  const pause = () => wroteB.then(() => setTimeout(20));
+  await handle(async (tx) => {
+    let first;
+    await tx.transaction((parent) => {
+      first = parent.transaction(step('a', wroteA, pause)).catch(ignore);
+      return wroteA;
+    });
+    tx.transaction(step('b', wroteB, () => first)).catch(ignore);
+    await wroteB;
+  });
+  assert.deepEqual(await written(), ['a', 'b']);
+});
+
 it('pg keeps a write that is started together with a step that rolls back', async (t) => {
   const { handle, written } = await open(t, 'pg');
   const failing = (tx) => assert.rejects(tx.transaction(LATE_STEPS.fails), /the step failed/);

@@ -76,9 +76,10 @@ export class Steps {
 
   /** A refused statement may belong to an open step, which might ignore the error. */
   noteRefusal(text: string): void {
-    // With pg, Drizzle still tries to end a step that has succeeded. A parent would take the refusal for its failure.
+    // With pg, Drizzle still tries to end a step that has succeeded. An open parent would take the refusal for its failure.
     const sender = running.getStore();
-    if (sender && !sender.parent && !this.isOpen(sender) && END_OF_STEP.test(text)) return;
+    const hasEnded = sender && ![...this.open].some((step) => isWithin(sender, step));
+    if (hasEnded && END_OF_STEP.test(text)) return;
     if (this.areOpen) this.fail('did not finish');
   }
 
