@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
+from functools import wraps
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from test_adapters import ONCE, URL, message, sql
 from test_commits import Handwritten, Quiet
 from test_failed_handlers import count_lines, fail_holding, insert_line, without_cursor
 
+import postrider.django
 from postrider import PoisonError, Processor, RejectedError
 from postrider._database import drivers, generators
 from postrider._handling.job import Job
@@ -151,6 +153,7 @@ class Cleanup(Quiet):
 
     def test_an_adapter_may_translate_the_error(self) -> None:
         class Translating(Handwritten):
+            @wraps(postrider.django.Transaction.for_handler)  # This must not disguise it as the library's.
             @contextmanager
             def for_handler(self) -> Iterator[Any]:
                 try:

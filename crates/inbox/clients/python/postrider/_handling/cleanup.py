@@ -8,8 +8,9 @@ from .._telemetry.log import log
 
 def has_library_cleanup(transaction: object) -> bool:
     """Whether `for_handler` is the library's code. An application's own may translate a handler's error."""
-    module = getattr(getattr(transaction, "for_handler", None), "__module__", None)
-    return getattr(transaction, "_has_library_cleanup", str(module).startswith("postrider."))
+    if not type(transaction).__module__.startswith("postrider.") or "for_handler" in vars(transaction):
+        return False
+    return getattr(transaction, "_has_library_cleanup", True)
 
 
 class HandlerError:
