@@ -11,9 +11,15 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from ._database import drivers
-from ._database.adapters import Database, Pool, Transaction, require_database
+from ._database.adapters import (
+    Database,
+    Pool,
+    Transaction,
+    has_library_cleanup,
+    library_cleanup,
+    require_database,
+)
 from ._forks import PerProcess
-from ._handling.cleanup import has_library_cleanup
 from ._handling.deferrals import Deferrals
 from ._handling.job import Job
 from ._handling.retries import Retries
@@ -240,6 +246,7 @@ class _AwaitableTransaction:
     async def autocommits(self) -> bool:
         return self._transaction.autocommits()
 
+    @library_cleanup
     @asynccontextmanager
     async def for_handler(self) -> AsyncIterator[Any]:
         with self._transaction.for_handler() as argument:

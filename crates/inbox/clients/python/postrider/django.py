@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, connections
 from django.db.transaction import atomic
 
 from ._database import current, errors
-from ._database.adapters import fetch_at_once, unexpected
+from ._database.adapters import fetch_at_once, library_cleanup, unexpected
 from ._database.django_leftovers import Leftovers
 from ._database.routing import in_one_message
 from ._model import asks_to_exit
@@ -49,6 +49,7 @@ class Transaction:
     def autocommits(self) -> bool:
         return bool(self._connection.get_autocommit())
 
+    @library_cleanup
     @contextmanager
     def for_handler(self) -> Iterator[Any]:
         connection = self._connection

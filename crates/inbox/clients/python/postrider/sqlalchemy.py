@@ -14,7 +14,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session, sessionmaker
 
 from ._database import current, errors, generators
-from ._database.adapters import ATTEMPT_ENDED, unexpected
+from ._database.adapters import ATTEMPT_ENDED, library_cleanup, unexpected
 from ._database.cursors import ServerCursors
 from ._model import asks_to_exit
 from ._telemetry.log import log
@@ -62,6 +62,7 @@ class Transaction:
     def autocommits(self) -> bool:
         return bool(getattr(self._connection.connection.dbapi_connection, "autocommit", False))
 
+    @library_cleanup
     @contextmanager
     def for_handler(self) -> Iterator[Session]:
         factory, registry = _unscope(self._sessions or Session)

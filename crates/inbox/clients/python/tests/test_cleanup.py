@@ -173,6 +173,31 @@ class Cleanup(Quiet):
                 processor.process(message(), Mock(side_effect=error))
             self.assertEqual(raised.exception.reason, reason)
 
+    def test_a_patch_of_the_librarys_adapter_may_translate_the_error(self) -> None:
+        original = postrider.django.Transaction.for_handler
+
+        @wraps(original)
+        @contextmanager
+        def translating(transaction: postrider.django.Transaction) -> Iterator[Any]:
+            try:
+                with original(transaction) as connection:
+                    yield connection
+            except KeyError:
+                raise PoisonError("translated") from None
+
+        with Subject("django") as subject:
+            with patch.object(postrider.django.Transaction, "for_handler", translating):
+                subject.process(then=Mock(side_effect=KeyError("a bad row")))
+            self.assertRegex(take_stored(subject), "^poison: .*translated")
+
+    def test_an_adapter_may_be_a_proxy_whose_module_is_a_property(self) -> None:
+        proxy = type("Proxy", (Handwritten,), {"__module__": property(lambda _: "proxy")})
+        with (
+            psycopg.connect(URL, autocommit=True) as connection,
+            closing(Processor(str(uuid4()), limits=ONCE, database=proxy(connection))) as processor,
+        ):
+            self.assertEqual(processor.process(message(), Mock(return_value=None)), "process")
+
     def test_an_error_that_an_adapter_ignores_does_not_reach_the_next_handler(self) -> None:
         ignored = []
 

@@ -10,7 +10,8 @@ from contextlib import (
     suppress,
 )
 from importlib import import_module
-from typing import Any, Protocol, runtime_checkable
+from inspect import getattr_static
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import psycopg
 from psycopg import AsyncConnection, ClientCursor, Connection, Cursor
@@ -59,6 +60,24 @@ class AsyncDatabase(Protocol):
     """The asynchronous form of `postrider.Database`."""
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]: ...
+
+
+_Method = TypeVar("_Method")
+_library_cleanups: list[object] = []
+
+
+def library_cleanup(for_handler: _Method) -> _Method:
+    """Registers one of the library's implementations of `for_handler`."""
+    _library_cleanups.append(for_handler)
+    return for_handler
+
+
+def has_library_cleanup(transaction: object) -> bool:
+    """Whether `for_handler` is the library's code. An application's own may translate a handler's error."""
+    # Only its identity shows that, because a wrapper or a patch can copy its name and its attributes.
+    method = getattr_static(transaction, "for_handler", None)
+    is_registered = any(method is registered for registered in _library_cleanups)
+    return is_registered and getattr(transaction, "_has_library_cleanup", True)
 
 
 def packages_of(value: object) -> set[str]:
@@ -152,6 +171,7 @@ class _Borrowed:
     def autocommits(self) -> bool:
         return sql.autocommits(self._connection)
 
+    @library_cleanup
     def for_handler(self) -> AbstractContextManager[Any]:
         return nullcontext(self._connection)
 
@@ -164,6 +184,7 @@ class _Pipelined(_Borrowed):
     def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
 
+    @library_cleanup
     @contextmanager
     def for_handler(self) -> Iterator[Any]:
         lent = _LentConnection(self._connection)

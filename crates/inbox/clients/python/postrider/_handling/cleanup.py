@@ -6,13 +6,6 @@ from .._model import describe_failure, is_interruption
 from .._telemetry.log import log
 
 
-def has_library_cleanup(transaction: object) -> bool:
-    """Whether `for_handler` is the library's code. An application's own may translate a handler's error."""
-    if not type(transaction).__module__.startswith("postrider.") or "for_handler" in vars(transaction):
-        return False
-    return getattr(transaction, "_has_library_cleanup", True)
-
-
 class HandlerError:
     """Remembers one handler's error. As a context manager, it raises that in place of a later one.
 

@@ -10,9 +10,10 @@ from typing import Any, Literal, get_args
 from psycopg import AsyncConnection, Connection
 
 from .._database import drivers, errors, sql
+from .._database.adapters import has_library_cleanup
 from .._model import Inbox, Message, PoisonError, asks_to_exit, describe_failure, detached, is_standard_exit
 from .._watchdog.watch import Watch
-from .cleanup import HandlerError, has_library_cleanup
+from .cleanup import HandlerError
 from .job import Job
 from .reporter import Reporter
 from .result import Result

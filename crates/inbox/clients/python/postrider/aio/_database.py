@@ -12,7 +12,14 @@ from psycopg.rows import tuple_row
 
 from .._database import current, errors, sql
 from .._database import url as urls
-from .._database.adapters import AsyncTransaction, Lent, move_to_last_rows, packages_of, unexpected
+from .._database.adapters import (
+    AsyncTransaction,
+    Lent,
+    library_cleanup,
+    move_to_last_rows,
+    packages_of,
+    unexpected,
+)
 from .._database.routing import in_one_message
 
 
@@ -69,6 +76,7 @@ class _Borrowed:
     async def autocommits(self) -> bool:
         return sql.autocommits(self._connection)
 
+    @library_cleanup
     def for_handler(self) -> AbstractAsyncContextManager[Any]:
         return nullcontext(self._connection)
 
@@ -81,6 +89,7 @@ class _Pipelined(_Borrowed):
     async def fetch(self, query: str, parameters: Sequence[object], setup: Sequence[str] = ()) -> Any:
         return await fetch_at_once(self._connection, query, parameters, ("begin", *setup) if setup else ())
 
+    @library_cleanup
     @asynccontextmanager
     async def for_handler(self) -> AsyncIterator[Any]:
         lent = _LentConnection(self._connection)

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import (
 )
 
 from .. import sqlalchemy as blocking
-from .._database.adapters import unexpected
+from .._database.adapters import library_cleanup, unexpected
 from .._database.cursors import ServerCursors
 
 
@@ -53,6 +53,7 @@ class Transaction:
     async def autocommits(self) -> bool:
         return bool(await self._source.run_sync(lambda it: blocking.Transaction(it).autocommits()))
 
+    @library_cleanup
     @asynccontextmanager
     async def for_handler(self) -> AsyncIterator[AsyncSession]:
         factory, registry = blocking._unscope(self._sessions or AsyncSession)
