@@ -501,7 +501,7 @@ it("the handler's error stands, and its connection is freed, if Drizzle cannot r
   assert.equal(await handle(ignore), 'process');
 });
 
-it('pg fails an attempt whose late step takes a refused RELEASE for a failure', async (t) => {
+it('pg fails an attempt whose late step writes after a step inside it has ended', async (t) => {
   const { handle, written } = await open(t, 'pg');
   const wrote = signal();
   const reserve = async (tx) => {
@@ -512,6 +512,40 @@ it('pg fails an attempt whose late step takes a refused RELEASE for a failure', 
   const step = (tx) => tx.transaction(reserve).then(() => insert(tx, 'paid'), ignore);
   const handler = (tx) => Promise.race([tx.transaction(step), wrote]);
   await assert.rejects(handle(handler), UNFINISHED);
+  assert.deepEqual(await written(), []);
+});
+
+it('pg commits a late step that ends with a step inside it', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  await handle(givingUp(3, ignore));
+  assert.deepEqual(await written(), ['half', 'own']);
+});
+
+/** Returns a handler that leaves two steps open. The second one awaits the first, and then calls `finish`. */
+const awaitingAnother = (finish) => async (tx) => {
+  const [wroteA, wroteB] = [signal(), signal()];
+  const first = tx.transaction(async (inner) => {
+    await insert(inner, 'a').then(wroteA.send);
+    await wroteB.then(() => setTimeout(20));
+  });
+  await wroteA;
+  const second = async (inner) => {
+    await insert(inner, 'b').then(wroteB.send);
+    await finish(first, inner);
+  };
+  await Promise.race([tx.transaction(second), wroteB]);
+};
+
+it('pg commits a late step that only awaits another one', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  await handle(awaitingAnother((first) => first));
+  assert.deepEqual(await written(), ['a', 'b']);
+});
+
+it('pg fails an attempt whose late step writes only if another one succeeds', async (t) => {
+  const { handle, written } = await open(t, 'pg');
+  const finish = (first, inner) => first.then(() => insert(inner, 'paid'), ignore);
+  await assert.rejects(handle(awaitingAnother(finish)), UNFINISHED);
   assert.deepEqual(await written(), []);
 });
 

@@ -19,6 +19,8 @@ export const RETURNED = Symbol('returned');
 /** The methods by which pg and Drizzle's drivers send a statement, or close the connection. */
 const SENDING: PropertyKey[] = ['query', 'unsafe', 'savepoint', 'end'];
 
+const RELEASE = /^release savepoint sp\d+$/;
+
 /** Calls `handler` with a view of `transaction`. Prisma refuses late queries by itself. */
 export async function lend<T>(transaction: T, handler: (transaction: T) => unknown): Promise<void> {
   const steps = new Steps();
@@ -73,7 +75,11 @@ export class Guard {
     const callback = values.at(-1);
     const text = String(Object(values[0]).text ?? values[0]);
     if (this.isRevoked) {
-      this.steps?.noteRefusal(text);
+      // With pg, an open step would take a refused RELEASE for the failure of the step that it awaits.
+      // The statement is not needed, because the end of the transaction releases every savepoint.
+      const isRelease = name === 'query' && RELEASE.test(text);
+      if (isRelease && this.steps?.areAwaited) return Promise.resolve({ rows: [] });
+      this.steps?.noteRefusal();
       return this.refuse(name, callback);
     }
     if (name === 'savepoint' && typeof callback === 'function') {

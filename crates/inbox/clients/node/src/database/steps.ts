@@ -19,7 +19,6 @@ const PAUSE_MS = 1;
 const LEADING_COMMENTS = /^(\s|\(|--.*|\/\*[\s\S]*?\*\/)*/;
 const QUERY = /^(select|show|with(?!.*\b(insert|update|delete|merge)\b))\b/is;
 const OWN_FUNCTION = /\bpostrider\.\w+\s*\(/i;
-const END_OF_STEP = /^(release|rollback to) savepoint sp\d+$/;
 
 export interface Step {
   readonly group: Steps;
@@ -42,6 +41,11 @@ export class Steps {
 
   get areOpen(): boolean {
     return this.open.size > 0;
+  }
+
+  /** Whether the handler has returned, and the result of its attempt still depends on a late step. */
+  get areAwaited(): boolean {
+    return this.areLate && this.areOpen && !this.failure;
   }
 
   isOpen(step: Step): boolean {
@@ -75,11 +79,7 @@ export class Steps {
   }
 
   /** A refused statement may belong to an open step, which might ignore the error. */
-  noteRefusal(text: string): void {
-    // With pg, Drizzle still tries to end a step that has succeeded. An open parent would take the refusal for its failure.
-    const sender = running.getStore();
-    const hasEnded = sender && ![...this.open].some((step) => isWithin(sender, step));
-    if (hasEnded && END_OF_STEP.test(text)) return;
+  noteRefusal(): void {
     if (this.areOpen) this.fail('did not finish');
   }
 
@@ -95,11 +95,10 @@ export class Steps {
    */
   async waitForLate(roundTrip: () => Promise<unknown>): Promise<void> {
     this.areLate = true;
-    const isUndecided = () => this.areOpen && !this.failure;
     const end = performance.now() + LIMIT_MS;
-    while (isUndecided() && performance.now() < end) await sleep(PAUSE_MS);
+    while (this.areAwaited && performance.now() < end) await sleep(PAUSE_MS);
     // The limit does not cut off a slow statement, or the one that follows it.
-    for (let round = 0; round < 2 && isUndecided(); round++) {
+    for (let round = 0; round < 2 && this.areAwaited; round++) {
       await roundTrip().catch(() => {}); // An error also ends the library's next statement.
       await setImmediate();
     }
