@@ -186,7 +186,7 @@ impl Attempts {
             // The rollback has to wait for any statement that the handler has left running.
             Ok(Err(error)) => match timeout(limit, transaction.roll_back_guarded()).await {
                 Ok(state) => Ended::Failed(error, state),
-                Err(_) => Ended::With(after_slow_rollback(&error)),
+                Err(_) => Ended::With(after_slow_rollback(&job.event, &error, limit)),
             },
             Err(cancelled) => Ended::With(cancelled.into()),
         }
@@ -247,7 +247,15 @@ fn clean_up(step: impl FnOnce()) {
 }
 
 /// Classifies a handler's failure if the rollback has exceeded the time limit. Closing the connection then rolls back.
-fn after_slow_rollback(failure: &HandleError) -> StepResult {
+fn after_slow_rollback(event: &Event, failure: &HandleError, limit: Duration) -> StepResult {
+    clean_up(|| {
+        tracing::warn!(
+            message_id = event.message_id,
+            aggregate = event.aggregate(),
+            "the rollback did not finish within {limit:?}, so the connection is closed: the handler may have left a \
+             statement running"
+        );
+    });
     match failure {
         HandleError::Poison(_) => after_handler(failure, State::Open),
         HandleError::Transient(error) => StepResult::TimedOut(describe(&**error)),

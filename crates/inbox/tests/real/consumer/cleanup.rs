@@ -23,6 +23,7 @@ struct Fault {
     armed: Arc<Mutex<Option<String>>>,
     has_broken_log: Arc<AtomicBool>,
     calls: Arc<AtomicU64>,
+    has_logged_rollback: Arc<AtomicBool>,
 }
 
 impl Fault {
@@ -57,6 +58,9 @@ impl Handle for Fault {
 
 impl<S: Subscriber> Layer<S> for Fault {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        if format!("{event:?}").contains("the rollback did not finish within 2s") {
+            self.has_logged_rollback.store(true, Relaxed);
+        }
         let is_in_span = event.parent().is_some();
         assert!(!(is_in_span && self.has_broken_log.swap(false, Relaxed)), "the log is broken");
     }
@@ -116,6 +120,7 @@ async fn faults_of_the_cleanup_keep_the_handlers_error() -> Result<()> {
         assert_eq!(case["calls"], fault.calls.swap(0, Relaxed), "{case}");
         assert_eq!(*fault.armed.lock().expect("the mutex is not poisoned"), None, "{case}");
         assert!(!fault.has_broken_log.load(Relaxed), "{case}");
+        assert_eq!(fault.has_logged_rollback.swap(false, Relaxed), text("fault")? == "rollback", "{case}");
     }
     running.stop().await.map(drop)
 }
