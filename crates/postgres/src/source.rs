@@ -41,6 +41,7 @@ pub mod handover;
 mod peek;
 pub(crate) mod polling;
 mod proof;
+mod read_ahead;
 pub(crate) mod wal;
 pub mod watch;
 

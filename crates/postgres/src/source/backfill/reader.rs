@@ -20,6 +20,7 @@ use crate::connect::sqlstate::Operation;
 use crate::error::Error;
 use crate::preflight;
 use crate::source::backfill::frames;
+use crate::source::read_ahead::wait_for_room;
 use crate::sql::target::RelayTarget;
 
 /// Rows per page. After a crash, the backfill resumes at the first incomplete page.
@@ -29,7 +30,7 @@ pub(super) const PAGE_ROWS: u64 = 200;
 const PART_BYTES: i64 = 1024 * 1024;
 /// Long enough to read a row of the largest size.
 const READ_TIMEOUT: Duration = Duration::from_secs(600);
-/// The channel capacity. It is small because a frame can be large.
+/// How many frames are read ahead. At most one of them is large.
 const BUFFER_FRAMES: usize = 16;
 /// How often progress is stored.
 const RECORD_EVERY: Duration = Duration::from_millis(200);
@@ -231,6 +232,8 @@ impl Reader {
     }
 
     async fn send(&self, frame: Frame) -> Result<(), Error> {
-        self.frames.send(Ok(frame)).await.map_err(|_| Error::Outage("the backfill was closed".to_owned()))
+        let closed = || Error::Outage("the backfill was closed".to_owned());
+        wait_for_room(&self.frames, &frame).await.map_err(|_| closed())?;
+        self.frames.send(Ok(frame)).await.map_err(|_| closed())
     }
 }

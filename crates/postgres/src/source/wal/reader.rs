@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 
 use crate::connect::wire::{Reader, WireError};
+use crate::source::read_ahead::wait_for_room;
 use crate::source::wal::arrivals::{Arrivals, ObservedSocket};
 use crate::source::wal::decode::{Content, Received, decode, open_envelope};
 use crate::source::wal::status::StatusUpdates;
@@ -84,5 +85,6 @@ async fn read_message(
 }
 
 async fn send(frames: &mpsc::Sender<Result<Received, End>>, received: Received) -> Result<(), WireError> {
+    wait_for_room(frames, &received.frame).await.map_err(WireError::connection)?;
     frames.send(Ok(received)).await.map_err(WireError::connection)
 }

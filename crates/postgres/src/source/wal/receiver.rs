@@ -18,7 +18,7 @@ use crate::source::wal::status::StatusUpdates;
 use crate::source::wal::streamed::StreamedTransactions;
 use crate::source::wal::walsender::Walsender;
 
-/// How many frames are read ahead. The number is small because a frame can be large.
+/// How many frames are read ahead. At most one of them is large.
 const BUFFER_FRAMES: usize = 64;
 
 /// A running stream. Dropping it closes the connection.
@@ -112,9 +112,54 @@ impl Receiver {
 mod tests {
     use std::io::Cursor;
 
-    use tokio::io::{AsyncReadExt as _, duplex, join};
+    use postrider_relay::Frame;
+    use tokio::io::{AsyncReadExt as _, duplex, join, sink};
+    use tokio::task::yield_now;
 
     use super::*;
+    use crate::source::read_ahead::LARGE_FRAME_BYTES;
+
+    /// A `CopyData` message with this pgoutput message.
+    fn copy_data(message: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(4 + 25 + message.len()).expect("a valid length");
+        [b"d", &length.to_be_bytes()[..], b"w", &[0; 24], message].concat()
+    }
+
+    /// Returns the frames in groups. Each group has the frames that were read ahead while none was taken.
+    async fn read_ahead(messages: &[Vec<u8>]) -> Vec<Vec<Frame>> {
+        let input: Vec<u8> = messages.iter().flat_map(|message| copy_data(message)).collect();
+        let walsender = Walsender { socket: Box::new(join(Cursor::new(input), sink())), pid: 1 };
+        let mut receiver = Receiver::spawn(walsender, Duration::from_secs(60), None);
+        let mut groups = Vec::new();
+        loop {
+            // The reader shares this thread, and never waits for its input.
+            for _ in 0..1000 {
+                yield_now().await;
+            }
+            let group: Vec<_> = std::iter::from_fn(|| Some(receiver.try_next()?.ok()?.frame)).collect();
+            if group.is_empty() {
+                return groups;
+            }
+            groups.push(group);
+        }
+    }
+
+    #[tokio::test]
+    async fn small_frames_fill_the_channel() {
+        let groups = read_ahead(&vec![vec![b'I'; LARGE_FRAME_BYTES]; BUFFER_FRAMES + 1]).await;
+        assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [BUFFER_FRAMES, 1]);
+    }
+
+    #[tokio::test]
+    async fn at_most_one_large_frame_is_in_the_channel() {
+        let row = vec![b'I'; LARGE_FRAME_BYTES + 1];
+        let length = u32::try_from(row.len()).expect("a valid length").to_be_bytes();
+        let logical_message = [&b"M\x01"[..], &[0; 8], b"app\0", &length, &row].concat();
+        let small = b"I".to_vec();
+        let groups = read_ahead(&[row.clone(), small.clone(), logical_message, row, small]).await;
+        assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 2]);
+        assert!(matches!(groups[1][0], Frame::Message { .. }));
+    }
 
     #[tokio::test]
     async fn a_socket_that_is_always_ready_delays_neither_status_updates_nor_other_tasks() {

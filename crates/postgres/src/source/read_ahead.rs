@@ -1,0 +1,20 @@
+//! Limits the memory of the frames that a source has read before the relay has room for them.
+
+use postrider_relay::Frame;
+use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::error::SendError;
+
+/// The size above which a frame counts as large.
+pub(super) const LARGE_FRAME_BYTES: usize = 128 * 1024;
+
+/// If `frame` is large, waits until the channel is empty. Call it before sending the frame.
+///
+/// A channel's capacity limits only the number of its frames. With this wait, at most one of them is large.
+pub(super) async fn wait_for_room<T>(channel: &Sender<T>, frame: &Frame) -> Result<(), SendError<()>> {
+    if let Frame::Change(content) | Frame::Message { content, .. } = frame
+        && content.len() > LARGE_FRAME_BYTES
+    {
+        drop(channel.reserve_many(channel.max_capacity()).await?);
+    }
+    Ok(())
+}
