@@ -26,6 +26,7 @@ const PROMOTION_POLL: Duration = Duration::from_millis(20);
 /// A running cluster. Dropping it kills all its processes.
 pub(super) struct Patroni {
     members: Vec<Member>,
+    is_synchronous: bool,
     _etcd: Etcd,
     python: PathBuf,
     packages: PathBuf,
@@ -56,7 +57,8 @@ impl Patroni {
         let python = languages::python()?;
         // Patroni imports itself again for each server start, and its user cannot write the bytecode cache.
         testenv::process::run(Command::new(&python).args(["-m", "compileall", "-q"]).arg(&packages))?;
-        let mut cluster = Self { members, _etcd: etcd, python, packages, _installation: installation };
+        let mut cluster =
+            Self { members, is_synchronous, _etcd: etcd, python, packages, _installation: installation };
         let started = cluster.restore().await;
         started.with_context(|| format!("start Patroni; its logs:\n{}", cluster.logs().join("\n")))?;
         Ok(cluster)
@@ -84,6 +86,7 @@ impl Patroni {
             &format!("slots.{slot}={definition}"),
         ])
         .await
+        .map(drop)
     }
 
     /// Starts any stopped member. Waits until both standbys are streaming and have the primary's logical slots.
@@ -140,9 +143,22 @@ impl Patroni {
 
     /// Kills the primary and its Patroni, and returns the time of the promotion after the leader lock expires.
     pub(super) async fn kill_primary(&mut self) -> Result<Instant> {
+        if self.is_synchronous {
+            self.wait_synchronous_standbys().await?;
+        }
         let old = self.primary().await?;
         self.members[old].kill()?;
         self.wait_promotion(old).await
+    }
+
+    /// In synchronous mode, Patroni promotes only a standby that it has recorded as synchronous. It removes that record
+    /// while it restarts a standby to copy the slot.
+    async fn wait_synchronous_standbys(&self) -> Result<()> {
+        eventually("Patroni to record both standbys as synchronous", REJOIN_LIMIT, async || {
+            let members = self.patronictl(&["list"]).await?;
+            Ok((members.matches("Sync Standby").count() == MEMBERS - 1).then_some(()))
+        })
+        .await
     }
 
     /// The combined Patroni and PostgreSQL log of each member.
@@ -177,7 +193,8 @@ impl Patroni {
         }
     }
 
-    async fn patronictl(&self, arguments: &[&str]) -> Result<()> {
+    /// Returns what the command has printed.
+    async fn patronictl(&self, arguments: &[&str]) -> Result<String> {
         let mut command = self.script("patronictl");
         command.arg("--config-file").arg(self.members[0].work_dir.folder().join(CONFIG_FILE)).args(arguments);
         let output = tokio::process::Command::from(command).output().await.context("start patronictl")?;
@@ -187,7 +204,7 @@ impl Patroni {
             output.status.success() && !printed.contains("Switchover failed"),
             "run patronictl: {printed}"
         );
-        Ok(())
+        Ok(printed)
     }
 
     /// A command for one of Patroni's scripts. The environment is cleared because `PATRONI_*` variables would
