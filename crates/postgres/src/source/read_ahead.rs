@@ -4,15 +4,15 @@ use postrider_relay::Frame;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::SendError;
 
-/// The size above which a frame counts as large.
-pub(super) const LARGE_FRAME_BYTES: usize = 128 * 1024;
+/// The most that a channel full of small frames holds. A frame is large if it exceeds its share of this amount.
+pub(super) const READ_AHEAD_BYTES: usize = 16 << 20;
 
 /// If `frame` is large, waits until the channel is empty. Call it before sending the frame.
 ///
 /// A channel's capacity limits only the number of its frames. With this wait, at most one of them is large.
 pub(super) async fn wait_for_room<T>(channel: &Sender<T>, frame: &Frame) -> Result<(), SendError<()>> {
     if let Frame::Change(content) | Frame::Message { content, .. } = frame
-        && content.len() > LARGE_FRAME_BYTES
+        && content.len() > READ_AHEAD_BYTES / channel.max_capacity()
     {
         drop(channel.reserve_many(channel.max_capacity()).await?);
     }

@@ -30,7 +30,8 @@ pub(super) const PAGE_ROWS: u64 = 200;
 const PART_BYTES: i64 = 1024 * 1024;
 /// Long enough to read a row of the largest size.
 const READ_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many frames are read ahead. At most one of them is large.
+/// How many frames are read ahead. At most one of them is large. With this number, a large frame fills a part by itself, so
+/// the next part is queried while that frame waits.
 const BUFFER_FRAMES: usize = 16;
 /// How often progress is stored.
 const RECORD_EVERY: Duration = Duration::from_millis(200);

@@ -117,7 +117,9 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::source::read_ahead::LARGE_FRAME_BYTES;
+    use crate::source::read_ahead::READ_AHEAD_BYTES;
+
+    const SMALL_FRAME_MAX: usize = READ_AHEAD_BYTES / BUFFER_FRAMES;
 
     /// A `CopyData` message with this pgoutput message.
     fn copy_data(message: &[u8]) -> Vec<u8> {
@@ -146,13 +148,13 @@ mod tests {
 
     #[tokio::test]
     async fn small_frames_fill_the_channel() {
-        let groups = read_ahead(&vec![vec![b'I'; LARGE_FRAME_BYTES]; BUFFER_FRAMES + 1]).await;
+        let groups = read_ahead(&vec![vec![b'I'; SMALL_FRAME_MAX]; BUFFER_FRAMES + 1]).await;
         assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [BUFFER_FRAMES, 1]);
     }
 
     #[tokio::test]
     async fn at_most_one_large_frame_is_in_the_channel() {
-        let row = vec![b'I'; LARGE_FRAME_BYTES + 1];
+        let row = vec![b'I'; SMALL_FRAME_MAX + 1];
         let length = u32::try_from(row.len()).expect("a valid length").to_be_bytes();
         let logical_message = [&b"M\x01"[..], &[0; 8], b"app\0", &length, &row].concat();
         let small = b"I".to_vec();
