@@ -34,6 +34,11 @@ const CORRECTED: &[Corrected] = &[
         name: "Postgres.js does not wait for ever for a step that polls",
         reason: "a nested transaction that does not finish fails the attempt, and is not committed in part",
     },
+    Corrected {
+        file: None,
+        name: "frameworks::faststream",
+        reason: "the manual's example can stall at its start, because FastStream ignores an early delivery",
+    },
 ];
 
 /// The Rust tests whose names begin with one of these are left out of every release.
