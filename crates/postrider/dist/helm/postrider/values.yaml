@@ -51,7 +51,7 @@ defaults:
     requests:
       cpu: 100m
       memory: 64Mi
-    # Allow for limits.in_flight_bytes plus four times the largest row.
+    # Allow for limits.in_flight_bytes plus several times the largest row.
     limits:
       memory: 512Mi
 

@@ -65,7 +65,7 @@ spec:
             requests:
               cpu: 100m
               memory: 64Mi
-            # limits.in_flight_bytes, and four times the largest row.
+            # limits.in_flight_bytes, and several times the largest row.
             limits:
               memory: 512Mi
           securityContext:
